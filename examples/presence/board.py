@@ -5,6 +5,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import os
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -50,16 +51,19 @@ class Team(StateSchema):
     members = Collection("member", Member, key="id")
 
 
-async def agent(db: StreamDB, name: str, after_s: float) -> None:
-    """Goes to a task that nobody has, again and again."""
-    await asyncio.sleep(after_s)
-    while True:
+async def agents(db: StreamDB, *names: str) -> None:
+    """Each goes to a task that nobody has, again and again.
+
+    In turn, so that each sees where the last one went. With a clock each, two whose writes waited for the same election
+    would look at the same moment from then on, and go everywhere together.
+    """
+    for name in itertools.cycle(names):
         taken = {each.task for each in db[Team.members].values()}
         free = [each["id"] for each in TASKS if each["id"] not in taken]
         if free:
             with contextlib.suppress(DurableStreamError, NotSeenError):  # It goes somewhere else soon.
                 await db.write(Team.members.upsert(Member(name, name, free[0], is_agent=True)))
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(PAUSE_S / len(names))
 
 
 @contextlib.asynccontextmanager
@@ -69,10 +73,9 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
         await stream.create()
         async with StreamDB(stream, Team) as db:
             app.state.db = db
-            agents = [asyncio.create_task(agent(db, *who)) for who in (("Ada", 0), ("Grace", PAUSE_S / 2))]
+            moving = asyncio.create_task(agents(db, "Ada", "Grace"))
             yield
-            for each in agents:
-                each.cancel()
+            moving.cancel()
     await streams.aclose()
 
 

@@ -1,15 +1,19 @@
 """The programs of ``examples/`` do what they say."""
 
+import asyncio
 import re
+import runpy
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
 
 from tests.server import LOOPBACK, ROOT, Process, Server, clean_environment, running_server, until
+from tests.sim.loop import VirtualLoop
 
 SAYS = {
     "agent": "what is up? -> WHAT IS UP?\nreally? -> REALLY?\n",
@@ -51,6 +55,24 @@ def test_an_application_with_a_node_in_it(tmp_path: Path) -> None:
     finally:
         if process.running:
             process.kill()
+
+
+def test_agents_whose_writes_waited_for_one_election_do_not_go_together() -> None:
+    board = runpy.run_path(str(ROOT / "examples" / "presence" / "board.py"))
+    member, elected_s = board["Member"], 3 * board["PAUSE_S"]
+    rows = {name: member(name, name, task) for name, task in (("Sam", "3"), ("Kyle", "4"))}
+
+    class Electing:
+        def __getitem__(self, _: object) -> dict[str, Any]:
+            return rows
+
+        async def write(self, event: dict[str, Any]) -> None:
+            await asyncio.sleep(max(0.005, elected_s - asyncio.get_running_loop().time()))
+            rows[event["key"]] = member(**event["value"])
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner, pytest.raises(TimeoutError):
+        runner.run(asyncio.wait_for(board["agents"](Electing(), "Ada", "Grace"), 10 * elected_s))
+    assert sorted(each.task for each in rows.values()) == ["1", "2", "3", "4"]
 
 
 def test_all_examples_are_tried() -> None:
