@@ -3,7 +3,6 @@
 import contextlib
 import os
 import re
-import select
 import signal
 import sys
 import tempfile
@@ -11,7 +10,7 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.server import LOOPBACK, STOP_LIMIT, Process, Server, free_ports, running, take_port, until
+from tests.server import LOOPBACK, Process, Server, free_ports, running, take_port, until
 
 PORTS_APART, PORTS_EACH = 10, 4
 
@@ -89,19 +88,18 @@ def kill(pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
 
 
-def gone(pids: list[int], limit: float = STOP_LIMIT) -> bool:
-    """Wait until none of these processes runs."""
-    for pid in pids:
-        try:
-            handle = os.pidfd_open(pid)
-        except ProcessLookupError:
-            continue
-        try:
-            if not select.select([handle], [], [], limit)[0]:
-                return False
-        finally:
-            os.close(handle)
-    return True
+def until_gone(pids: list[int]) -> None:
+    """Wait until none of these processes runs. Not by ``os.pidfd_open``, which the Python of conda-forge lacks."""
+    until(lambda: not any(map(is_running, pids)), lambda: f"{list(filter(is_running, pids))} still run")
+
+
+def is_running(pid: int) -> bool:
+    try:
+        status = Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    # It is called a zombie when its first thread has ended, and holds ports and locks until the last one has.
+    return not ("State:\tZ" in status and "Threads:\t1\n" in status)
 
 
 @contextlib.contextmanager
@@ -125,4 +123,4 @@ def typed_to(cluster: LocalCluster) -> Iterator[Process]:
         pids = list(cluster.pids.values()) if process.ready_line else []
         if process.running:
             process.kill()
-        assert gone(pids)
+        until_gone(pids)

@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from durable_streams_client import cli as command
-from tests.cluster import gone, kill
+from tests.cluster import kill, until_gone
 from tests.gateway_process import GatewayServer
 from tests.server import LOOPBACK, STOP_LIMIT, Server, free_ports, running, running_server, until
 
@@ -197,7 +197,7 @@ def test_two_share_the_port(node: Server, tmp_path: Path) -> None:
             return all(requests(ops) for ops in said.ops)
 
         until(both, "one of them is given nothing")
-    assert gone(said.pids)
+    until_gone(said.pids)
 
 
 def test_their_ops_ports_follow_each_other(node: Server, tmp_path: Path) -> None:
@@ -213,7 +213,7 @@ def test_one_that_is_killed_is_started_again(node: Server, tmp_path: Path) -> No
         assert isinstance(server, GatewayServer)
         said = Said(server)
         kill(said.pids[0])
-        assert gone([said.pids[0]])
+        until_gone([said.pids[0]])
 
         def is_back() -> bool:
             # What the dead one had not accepted is gone with it; what comes now goes to the other.
@@ -234,7 +234,7 @@ def test_no_worker_outlives_a_process_that_is_killed(node: Server, tmp_path: Pat
     server.start()
     pids = Said(server).pids
     server.kill()
-    assert gone(pids)
+    until_gone(pids)
     for name in ("http", "ops"):
         socket.create_server((LOOPBACK, server.ports[name])).close()
 
@@ -259,7 +259,7 @@ def test_a_stop_ends_live_reads_with_a_control_event(workers: str, node: Server,
             for lines in reads:
                 assert "event: control" in "".join(lines), "a whole answer"
             assert server.process.wait() == 0
-    assert gone(pids)
+    until_gone(pids)
     assert server.process.errors.count("draining") >= int(workers)
 
 
@@ -277,4 +277,4 @@ def test_two_signals_end_it_at_once(tmp_path: Path, node: Server) -> None:
     finally:
         for pid in pids:
             kill(pid)
-    assert gone(pids)
+    until_gone(pids)

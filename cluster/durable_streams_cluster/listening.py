@@ -35,6 +35,8 @@ CROWD = 100
 LAST_BATCHES = 128
 """At the end, so many batches are taken at most: as much as the backlog holds."""
 
+_TCP_NOTSENT_LOWAT = 25
+"""Of ``linux/tcp.h``, since 3.12. A Python that was built for older kernels, as conda-forge's is, lacks the name."""
 _NOTHING = frozenset({errno.EAGAIN, errno.EWOULDBLOCK, errno.EINTR})
 _GONE = frozenset(
     {
@@ -219,6 +221,11 @@ async def listen(name: str, host: str, port: int, prepare: Callable[[socket.sock
         reason = "the address is in use" if error.errno == errno.EADDRINUSE else str(error.strerror or error)
         raise ConfigError(f"{name}: cannot listen on {shown}: {reason}") from error
     return sockets
+
+
+def bound_unsent(tcp: socket.socket, most_bytes: int) -> None:
+    """Let the kernel take no more while it holds so much that is not sent yet; a listener hands that down."""
+    tcp.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, most_bytes)
 
 
 def _listen(family: int, address: tuple[Any, ...], prepare: Callable[[socket.socket], None]) -> socket.socket:

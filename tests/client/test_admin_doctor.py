@@ -11,7 +11,7 @@ import pytest
 from durable_streams_client import cli_admin
 from tests.client.nodes import Node, listening, status
 from tests.client.test_admin import nowhere
-from tests.cluster import gone, kill, running_cluster
+from tests.cluster import kill, running_cluster, until_gone
 
 __all__ = ["nowhere"]
 
@@ -75,7 +75,7 @@ def test_one_address_leads_to_all_nodes_that_run_and_none_need_lead(
         pids = [cluster.pids[name] for name in cluster.names[:2]]
         for pid in pids:
             kill(pid)
-        assert gone(pids)
+        until_gone(pids)
         capsys.readouterr()
         words = ["doctor", "--file", str(tmp_path / "one"), "--target", f"{first},{last}", "--timeout", "10s"]
         assert cli_admin.run(words, {}) == 0

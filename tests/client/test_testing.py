@@ -13,7 +13,7 @@ import pytest
 from durable_streams_client import Client
 from durable_streams_client.sync import Client as SyncClient
 from durable_streams_client.testing import NodeNotReadyError, NodeProcess, running_node
-from tests.cluster import gone
+from tests.cluster import is_running, until_gone
 
 ALONE = "n1=127.0.0.1:1,n2=127.0.0.1:2,n3=127.0.0.1:3"
 """Two of the three are not there: a node that is never ready."""
@@ -31,8 +31,8 @@ def test_a_node_is_there_for_the_length_of_a_block() -> None:
         assert over_http.stream("s").read().text() == "one"
         assert get(f"{node.url}/v1/stream/s") == b"one"
         assert get(f"{node.ops_url}/readyz") == b"ok\n"
-        assert not gone([node.pid], limit=0)
-    assert gone([node.pid])
+        assert is_running(node.pid)
+    until_gone([node.pid])
 
 
 def test_also_for_an_event_loop() -> None:
@@ -42,7 +42,7 @@ def test_also_for_an_event_loop() -> None:
             assert (await client.stream("s").read()).text() == "one"
         return node.pid
 
-    assert gone([asyncio.run(main())])
+    until_gone([asyncio.run(main())])
 
 
 def test_what_is_in_a_data_directory_is_there_the_next_time(tmp_path: Path) -> None:
@@ -105,7 +105,7 @@ def test_one_that_does_not_end_is_killed() -> None:
 def test_one_that_died_meanwhile_is_no_trouble() -> None:
     with running_node() as node:
         os.kill(node.pid, signal.SIGKILL)
-    assert gone([node.pid])
+    until_gone([node.pid])
 
 
 def test_it_does_not_outlive_tests_that_are_killed() -> None:
@@ -114,9 +114,9 @@ def test_it_does_not_outlive_tests_that_are_killed() -> None:
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tests:
         assert tests.stdout is not None
         pid = int(tests.stdout.readline())
-        assert not gone([pid], limit=0)
+        assert is_running(pid)
         tests.kill()
-    assert gone([pid])
+    until_gone([pid])
 
 
 def test_it_needs_neither_pytest_nor_the_node() -> None:

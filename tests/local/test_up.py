@@ -17,7 +17,7 @@ from durable_streams_client import cli as command
 from durable_streams_cluster.ids import NodeId
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
-from tests.cluster import LocalCluster, gone, kill, running_cluster, typed_to
+from tests.cluster import LocalCluster, kill, running_cluster, typed_to, until_gone
 from tests.server import LOOPBACK, STOP_LIMIT
 
 TEXT = {"Content-Type": "text/plain"}
@@ -184,7 +184,7 @@ def test_no_node_outlives_a_process_that_is_killed(tmp_path: Path) -> None:
     cluster.start()
     pids = list(cluster.pids.values())
     cluster.kill()
-    assert gone(pids)
+    until_gone(pids)
 
 
 def test_ctrl_c_ends_it_while_it_starts(tmp_path: Path) -> None:
@@ -206,7 +206,7 @@ def test_a_node_that_hangs_is_ended_by_the_second_ctrl_c(tmp_path: Path) -> None
     os.kill(process.pid, signal.SIGINT)
     assert process.wait() == 1
     assert "n2 did not stop yet: killed" in process.said
-    assert gone(list(cluster.pids.values()))
+    until_gone(list(cluster.pids.values()))
 
 
 def test_without_anybody_to_start_them_it_ends_with_the_last_node(tmp_path: Path) -> None:
@@ -261,3 +261,13 @@ def test_a_member_whose_store_is_damaged_gets_another_from_the_others(tmp_path: 
     assert after.incarnation != before.incarnation, "what it promised is forgotten"
     assert (place / "damaged-1" / "db").is_dir()
     assert not (place / "needs-repair").exists()
+
+
+def test_nodes_serve_on_a_python_that_was_built_for_old_kernels(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As that of conda-forge is: it lacks names of what every kernel in use has."""
+    (tmp_path / "sitecustomize.py").write_text("import socket\nvars(socket).pop('TCP_NOTSENT_LOWAT', None)\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with running_cluster(folder=tmp_path / "nodes") as cluster:
+        assert httpx.put(cluster.stream("one"), headers=TEXT).status_code == 201

@@ -23,7 +23,7 @@ from durable_streams_cluster.clock import Clock, SystemClock
 from durable_streams_cluster.gateway.connection import Connection
 from durable_streams_cluster.gateway.shared import SharedState
 from durable_streams_cluster.limits import Limits
-from durable_streams_cluster.listening import Acceptor, Secured, listen
+from durable_streams_cluster.listening import Acceptor, Secured, bound_unsent, listen
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 """An ASGI 3 application, whatever names it gives to scope, receive and send."""
@@ -168,7 +168,7 @@ class HttpServer:
         # Inherited by what it accepts: the kernel ends a connection whose peer acknowledges nothing any more.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(limits.write_timeout_s * 1000))
         # Inherited, too. It bounds what waits, not what is under way, and so costs no throughput (measured: 3 GB/s).
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, limits.kernel_unsent_bytes)
+        bound_unsent(listener, limits.kernel_unsent_bytes)
 
     async def _settle(self, timeout_s: float) -> bool:
         state = self.state

@@ -12,6 +12,7 @@ from typing import TypeVar, cast
 
 from durable_streams_cluster.certificates import Certificates
 from durable_streams_cluster.limits import KIB, PeerLimits
+from durable_streams_cluster.listening import bound_unsent
 from durable_streams_cluster.runtime.peer_frames import GREETING_BYTES, PING, PONG, REFUSED, Frames, frame
 from durable_streams_cluster.settings import Address
 
@@ -85,8 +86,7 @@ class Connection(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)  # uvloop's is none by name
         # What a heartbeat may stand behind: so much in the kernel, and what is under way.
         self.transport.set_write_buffer_limits(high=1, low=0)  # Not 0: see ``gateway.connection``.
-        sock: socket.socket = transport.get_extra_info("socket")
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, self.limits.urgent_bytes)
+        bound_unsent(transport.get_extra_info("socket"), self.limits.urgent_bytes)
         self._heard_s = self._loop.time()
         self._look_in(self.limits.keepalive_s)
 
