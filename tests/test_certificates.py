@@ -43,6 +43,7 @@ async def serving(certificates: Certificates, limits: Limits | None = None) -> A
 
 def client(office: Office, name: str | None = None) -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=office.ca)
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # As every client has it from Python 3.13 on.
     if name is not None:
         files = office.files(name)
         context.load_cert_chain(files.certificate, files.key)

@@ -1,4 +1,8 @@
-"""Certificates for a cluster that has none: an authority of its own, and what it vouches for. Time is an argument."""
+"""Certificates for a cluster that has none: an authority of its own, and what it vouches for. Time is an argument.
+
+They name their keys, and the authority what its key is for (RFC 5280 4.2.1.1 to 4.2.1.3): from 3.13 on Python believes
+no others.
+"""
 
 import ipaddress
 from collections.abc import Sequence
@@ -28,7 +32,18 @@ def authority(name: str, now: datetime, lasts: timedelta) -> Papers:
     subject = _name(name)
     made = _builder(subject, subject, key, now, lasts)
     made = made.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-    return _signed(made, key, key)
+    usage = x509.KeyUsage(
+        digital_signature=False,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=True,
+        crl_sign=True,
+        encipher_only=False,
+        decipher_only=False,
+    )
+    return _signed(made.add_extension(usage, critical=True), key, key)
 
 
 def vouched(by: Papers, name: str, hosts: Sequence[str], now: datetime, lasts: timedelta) -> Papers:
@@ -83,5 +98,7 @@ def _builder(
 
 
 def _signed(made: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, by: ec.EllipticCurvePrivateKey) -> Papers:
+    made = made.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    made = made.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(by.public_key()), critical=False)
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return Papers(made.sign(by, SHA256()).public_bytes(Encoding.PEM), private)
