@@ -48,6 +48,7 @@ def test_all_that_there_is(content: bytes) -> None:
         *(b"\x08\1\x73", b"\x08\1\x70", b"\x09\1g\x7f", b"\x0b\1", b"\x1f\1", b"\x08\xff\xff\xff\xff\x0f"),
         *(b"\x08\1\x7d\xff" + b"\xff" * 7 + b"\1", b"\x08\1" + b"\x75\1" * (DEEPEST + 2) + b"\x7e"),
         b"\x05" + var_uint(5_000) + b"[" * 2_500 + b"]" * 2_500,
+        b"\x05" + var_uint(8 * 300 + 1) + b'{"a":[' * 300 + b"1" + b"]}" * 300,  # Any Python could read it.
     ],
 )
 def test_what_no_browser_can_read(content: bytes) -> None:

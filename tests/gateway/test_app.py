@@ -1,6 +1,8 @@
 """What the application counts, and what it holds."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -44,8 +46,13 @@ def test_large_bodies_count_while_they_wait_to_be_decoded() -> None:
         await answered(world, "PUT /v1/stream/s\ncontent-type: application/json\n\n")
         body = '"' + "x" * (299 * KIB) + '"'
         request = f"POST /v1/stream/s\ncontent-type: application/json\n\n{body}"
-        exchanges = await asyncio.gather(*(answered(world, request) for _ in range(2)))
-        assert [exchange.status for exchange in exchanges] == [204, 429]
+        thread, free = ThreadPoolExecutor(1), threading.Event()
+        thread.submit(free.wait, 60)  # Else the first may be decoded before the second comes.
+        asyncio.get_running_loop().set_default_executor(thread)
+        both = [asyncio.ensure_future(answered(world, request)) for _ in range(2)]
+        await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
+        free.set()
+        assert [exchange.status for exchange in await asyncio.gather(*both)] == [204, 429]
         assert (await answered(world, request)).status == 204, "what was held is free again"
 
     asyncio.run(main())

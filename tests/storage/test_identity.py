@@ -78,7 +78,7 @@ DAMAGED = {
     "zero on record": b'{"node":"n1","incarnation":7,"cluster":"c","record":[["n1",0,"host:1",true,false]]}',
     "no member": b'{"node":"n1","incarnation":7,"cluster":"c","record":[{}]}',
     "no UTF-8": b'{"node":"\xff","incarnation":7}',
-    "deep": b'{"node":"n1","incarnation":7,"more":' + b"[" * 5000 + b"]" * 5000 + b"}",
+    "deep": b'{"node":"n1","incarnation":7,"more":' + b"[" * 1_000_000 + b"]" * 1_000_000 + b"}",
 }
 
 

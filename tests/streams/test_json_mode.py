@@ -157,11 +157,11 @@ def test_what_is_not_json_is_refused(body: bytes) -> None:
 def test_deep_nesting_is_refused_and_shallow_is_not(nest: tuple[bytes, bytes]) -> None:
     opening, closing = nest
     assert split(opening * 50 + b"1" + closing * 50)
-    for body in (opening * 100_000 + b"1" + closing * 100_000, opening * 100_000):
+    for body in (opening * 1_000_000 + b"1" + closing * 1_000_000, opening * 1_000_000):
         with pytest.raises(InvalidJson):
             split(body)
     with pytest.raises(InvalidJson):
-        split(b'["\\ud83d",' + opening * 100_000 + b"1" + closing * 100_000 + b"]")
+        split(b'["\\ud83d",' + opening * 1_000_000 + b"1" + closing * 1_000_000 + b"]")
 
 
 def test_the_error_says_where() -> None:
@@ -170,7 +170,7 @@ def test_the_error_says_where() -> None:
     with pytest.raises(InvalidJson, match="UTF-8 near byte 1"):
         split(b'"\xff"')
     with pytest.raises(InvalidJson, match="nested too deeply"):
-        split(b"[" * 100_000)
+        split(b"[" * 1_000_000)
 
 
 def test_a_megabyte_of_messages() -> None:

@@ -15,6 +15,7 @@ MOST = 2**53 - 1
 """The largest number that browsers can read."""
 DEEPEST = 500
 """Of what is within each other. Some thousand are too much for a browser."""
+_TOO_DEEP = f"more than {DEEPEST} values are within each other"
 
 GONE, DELETED, JSON, BYTES, TEXT, EMBED, FORMAT, TYPE, ANY, DOCUMENT, ABSENT = range(11)
 """What a piece holds. Of what is ``GONE``, nothing is known but its size; what is ``ABSENT`` has not come yet."""
@@ -207,13 +208,13 @@ class _Reader:
         if may_be_undefined and text == "undefined":
             return
         try:
-            json.loads(text, parse_constant=_no_constant)
+            _check_depth(json.loads(text, parse_constant=_no_constant))
         except RecursionError:
-            raise ValueError("JSON is too deep") from None
+            raise ValueError(_TOO_DEEP) from None
 
     def _any(self, depth: int = 0) -> None:
         if depth > DEEPEST:
-            raise ValueError(f"more than {DEEPEST} values are within each other")
+            raise ValueError(_TOO_DEEP)
         match self._take(1)[0]:
             case 127 | 126 | 121 | 120:  # Undefined, null, false, true.
                 pass
@@ -242,6 +243,15 @@ class _Reader:
         first = self._take(1)[0]
         if first & 0x80 and self.number() * 64 + (first & 0x3F) > MOST:
             raise ValueError("an integer is too large")
+
+
+def _check_depth(value: object, depth: int = 0) -> None:
+    """The parser is no bound: that of Python 3.11 gives up at a thousand, that of 3.14 when the stack is full."""
+    if depth > DEEPEST:
+        raise ValueError(_TOO_DEEP)
+    if isinstance(value, (dict, list)):
+        for each in value.values() if isinstance(value, dict) else value:
+            _check_depth(each, depth + 1)
 
 
 def _no_constant(name: str) -> NoReturn:

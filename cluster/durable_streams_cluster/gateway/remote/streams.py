@@ -156,11 +156,14 @@ class RemoteStreams:
         """
         running = self._running.get(place)
         if running is None:
-            return await asyncio.shield(self._begin(place))
-        following = self._following.get(place)
-        if following is None:
-            following = self._following[place] = _watched(self._after(running, place))
-        return await asyncio.shield(following)
+            shared = self._begin(place)
+        elif place in self._following:
+            shared = self._following[place]
+        else:
+            shared = self._following[place] = _watched(self._after(running, place))
+        # Not ``shield``: that of Python 3.14 logs a traceback for each read that fails after a reader has left.
+        await asyncio.wait({shared})
+        return shared.result()
 
     async def _after(self, running: _Read, place: _Place) -> Page | ReadRejected:
         await asyncio.wait({running})
