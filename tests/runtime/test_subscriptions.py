@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from collections.abc import AsyncIterator
 
 import pytest
 from msgspec.structs import replace
@@ -155,6 +156,33 @@ def test_many_ask_for_the_same_at_once() -> None:
         await office.write("a/1", 1)
         asked = await asyncio.gather(*(office.ask("claim", body={"worker": f"{n}"}) for n in range(10)))
         assert sorted(status for status, _ in asked) == [200, *[409] * 9]
+
+    play(main)
+
+
+def test_one_that_takes_long_to_make_does_not_replace_another_of_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both were answered 201, and the first one was gone, with the lease of its worker."""
+
+    async def main(office: Office) -> None:
+        matching, looks, has_looked = office.subscribed.matching, asyncio.Event(), asyncio.Event()
+
+        async def among_many(pattern: str) -> AsyncIterator[str]:
+            if pattern == "many/*":
+                looks.set()
+                await has_looked.wait()
+            async for path in matching(pattern):
+                yield path
+
+        monkeypatch.setattr(office.subscribed, "matching", among_many)
+        await office.write("wake")
+        slow = asyncio.ensure_future(office.ask("create", body=pull(pattern="many/*")))
+        await looks.wait()
+        assert (await office.ask("create", body=pull()))[0] == 201
+        await office.write("a/1", 1)
+        claimed = await office.claim()
+        has_looked.set()
+        assert (await slow)[0] == 409
+        assert (await office.report(claimed))[0] == 200
 
     play(main)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from durable_streams_cluster.access.principal import ANYONE
@@ -41,6 +42,8 @@ class Workshop(Client):
         """How far each stream is done for certain."""
         self.resent = False
         """The last answer was to a request that had been sent before."""
+        self.unanswered: Counter[tuple[str, str]] = Counter()
+        """Requests by operation and name that were given up: each may yet be carried out, once, at any time."""
         self.generations: dict[str, dict[int, str]] = {PULLED: {}, TOLD: {}}
         """Who claimed each, or which wake that was."""
         await self._create(WAKES)
@@ -86,7 +89,9 @@ class Workshop(Client):
             try:
                 answered = await self._ask(life, asked)
             except (BrokenConnection, ConnectionRefusedError, ClusterError) as error:
-                resent = resent or not isinstance(error, ConnectionRefusedError)
+                if not isinstance(error, ConnectionRefusedError):
+                    resent = True
+                    self.unanswered[operation, name] += 1
                 await asyncio.sleep(self.random.uniform(0.02, 0.3))
             else:
                 self.resent = resent
@@ -116,6 +121,10 @@ class Workshop(Client):
         if status == 200:
             said = {"wake_id": claim["wake_id"], "generation": claim["generation"], "done": True}
             status, _ = await self.control("report", PASSING, said, claim["token"])
+            while status == 404 and self.unanswered["delete", PASSING]:
+                self.unanswered["delete", PASSING] -= 1
+                await self._subscribe(PASSING)
+                status, _ = await self.control("report", PASSING, said, claim["token"])
             if status != 409:
                 self.world.wrong.append(f"who worked for a deleted subscription is answered {status}")
 

@@ -97,15 +97,16 @@ class Subscriptions:
                 await self._streams.create(Create(LOGS + name, JSON, None, None, False, b"", None, owner=owner))
                 continue
             made = Made(wanted, self._clock.wall_ms(), url, owner)
-            if await self._write_all(known, made, Lease(), await self._begin(wanted)):
+            if await self._write_all(known, made):
                 await self.fresh(name)
                 return True
         raise _too_busy()
 
-    async def _write_all(self, known: Known, made: Made, lease: Lease, links: dict[str, Link | None]) -> bool:
+    async def _write_all(self, known: Known, made: Made) -> bool:
         """Begin the log anew; False: somebody else wrote to it."""
+        # Before anything is awaited: behind what another has made meanwhile, this one would take its place.
         offset = known.offset
-        for change in changes.whole(made, lease, links):
+        for change in changes.whole(made, Lease(), await self._begin(made.wanted)):
             told = await self._streams.append(_append(known.log, change, offset))
             if not isinstance(told, Appended):
                 return False
