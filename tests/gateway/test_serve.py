@@ -405,6 +405,32 @@ async def test_drain_answers_requests_that_were_under_way_to_an_idle_connection(
 
 
 @run
+async def test_drain_answers_who_comes_back_after_an_answer_that_had_begun() -> None:
+    """The head of a live read left long ago, and did not say that its connection ends: the reader uses it again."""
+    ending = asyncio.Event()
+
+    async def live(scope: Any, receive: Any, send: Any) -> None:
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        await send({"type": "http.response.body", "body": b"", "more_body": True})
+        await ending.wait()
+        await send({"type": "http.response.body", "body": b""})
+
+    async with serving(live) as world:
+        reader = await world.connect()
+        reader.send(GET)
+        assert b"connection: close" not in await reader.reader.readuntil(b"\r\n\r\n")
+        draining = asyncio.ensure_future(world.server.drain(10))
+        for _ in range(50):
+            await asyncio.sleep(0)
+        ending.set()
+        assert await reader.reader.readexactly(5) == b"0\r\n\r\n"
+        reader.send(GET)
+        status, headers, _ = await reader.response()
+        assert (status, headers["connection"]) == (200, "close")
+        assert await draining
+
+
+@run
 async def test_drain_serves_connections_that_the_kernel_had_made_already() -> None:
     """A listener that is closed resets what waits in its backlog, with the requests that came along."""
     async with serving(echo) as world:

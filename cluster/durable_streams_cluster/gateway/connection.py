@@ -238,8 +238,8 @@ class Connection(HttpToolsProtocol):
     # --- The server calls.
 
     def last_call(self) -> None:
-        """A request being answered is the last one, and its answer says so; later ones see that for themselves."""
-        if self.busy:
+        """The next answer is the last one, and says so. Behind one that began without saying it, a request may come."""
+        if self.busy and not self.cycle.response_started:
             self.cycle.keep_alive = False
 
     def shutdown(self) -> None:
