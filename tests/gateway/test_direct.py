@@ -97,7 +97,7 @@ async def test_a_small_append_has_no_task_and_is_counted() -> None:
 
 
 AGAIN = [
-    (b"", [b"a", b"bc", b"", b"d"]),
+    (b"", [b"a", b"bc", b"de", b"fg", b"", b"h"]),
     (b"stream-closed: true\r\n", [b"", b"a", b"", b"b"]),
     (b"stream-seq: 7\r\nif-match: %016d_%016d\r\n" % (1, 5), [b"a", b"b"]),
     (b"producer-id: p\r\nproducer-epoch: 0\r\nproducer-seq: 1\r\n", [b"a", b"b", b""]),
@@ -131,12 +131,19 @@ async def asked(world: Served, client: Client, request: bytes) -> tuple[Append |
 
 @run
 async def test_the_answer_is_that_of_the_long_way() -> None:
+    for more in (b"", b"connection: close\r\n", b"if-match: %016d_%016d\r\n" % (1, 4), b"origin: https://a\r\n"):
+        for origins in (None, frozenset({b"https://a"})):
+            await both_ways_agree(post(b"x", more), origins)
+
+
+async def both_ways_agree(request: bytes, origins: frozenset[bytes] | None) -> None:
     async with served() as world:
+        world.server.state.origins = origins
         whole, late = await world.connect(), await world.connect()
-        late.send(post(b"x")[:-1])
+        late.send(request[:-1])
         await until(lambda: bool(world.server.state.tasks))
         answers = []
-        for client, rest in ((whole, post(b"x")), (late, b"x")):
+        for client, rest in ((whole, request), (late, b"x")):
             client.send(rest)
             await until(lambda: bool(world.streams.waiting))
             world.streams.answer()

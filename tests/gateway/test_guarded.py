@@ -236,6 +236,9 @@ class Small:
     def answer(self, status: int, *_: object) -> None:
         self.statuses.append(status)
 
+    def acknowledge(self, _: object) -> None:
+        self.answer(204)
+
     def fail(self, error: Exception) -> None:
         raise error
 

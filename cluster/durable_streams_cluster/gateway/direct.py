@@ -8,6 +8,8 @@ application that has ``begin`` such requests first.
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
+from durable_streams_cluster.streams.offsets import Offset
+
 
 class Direct(Protocol):
     """A request that is here to its end, and the place of its answer."""
@@ -28,6 +30,10 @@ class Direct(Protocol):
 
     def answer(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
         """Send the whole response, framed by its headers; nothing happens when the client left."""
+        ...
+
+    def acknowledge(self, offset: Offset) -> None:
+        """``answer`` with ``status.acknowledged``, from bytes that are ready: most answers are this one."""
         ...
 
     def fail(self, error: Exception) -> None:

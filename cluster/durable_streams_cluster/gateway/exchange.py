@@ -21,6 +21,8 @@ from durable_streams_cluster.gateway.cork import Cork
 from durable_streams_cluster.gateway.fanout import offering
 from durable_streams_cluster.gateway.headers import COMMON
 from durable_streams_cluster.gateway.heads import Again
+from durable_streams_cluster.gateway.status import acknowledged
+from durable_streams_cluster.streams.offsets import Offset
 
 JOIN_BYTES = 128 * 1024
 """A larger piece of body is not copied to leave together with what frames it."""
@@ -39,6 +41,7 @@ _COMMON = b"".join(b"%s: %s\r\n" % header for header in COMMON)
 _COMMON_FIRST, _COMMON_COUNT = COMMON[0], len(COMMON)
 _FOR_ALL = b"%s: %s\r\n" % _COMMON_FIRST
 """That the pages of every origin may read an answer."""
+_BEFORE_OFFSET = _COMMON + b"stream-next-offset: "
 
 _log = logging.getLogger(__name__)
 
@@ -173,6 +176,17 @@ class Exchange(RequestResponseCycle):
             self._complete()
         else:
             self._write(body, more_body=False)
+
+    def acknowledge(self, offset: Offset) -> None:
+        """See ``Direct``."""
+        state = self.state
+        if self.disconnected or not self.keep_alive or state.origins is not None:
+            self.answer(204, acknowledged(offset), b"")
+            return
+        whole = b"".join((STATUS_LINE[204], state.date_line, _BEFORE_OFFSET, bytes(offset), b"\r\n\r\n"))
+        state.cork.write(self.transport, whole)
+        self.response_started = True
+        self._complete()
 
     async def send(self, message: ASGISendEvent) -> None:
         """See ASGI. Waits until the client has taken this and what was sent before; does nothing once it left.

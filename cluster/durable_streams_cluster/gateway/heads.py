@@ -186,10 +186,12 @@ class Recall:
     it would give the hidden headers of the first read to whoever sends the second one's bytes later.
     """
 
-    __slots__ = ("_head", "_learns", "_misses", "between")
+    __slots__ = ("_head", "_last", "_learns", "_misses", "between")
 
     def __init__(self) -> None:
         self._head: Head | None = None
+        self._last: tuple[int, bytes, Again] | None = None
+        """Of the last request with it: its size, its head as it came, and as it was read. Numbers come again, too."""
         self._misses = 0
         self._learns = False
         """The parser stood between two requests as the present read began."""
@@ -200,8 +202,15 @@ class Recall:
         """Head and body of ``read``, if that is one whole request with the head of the last one."""
         if self._head is None:
             return None
+        if self._last is not None:
+            size, before, again = self._last
+            if len(read) == size and read.startswith(before):
+                return again, read[len(before) :]
         found = self._head.again(read)
-        self._misses = 0 if found is not None else self._misses + 1
+        if found is None:
+            self._misses += 1
+        else:
+            self._misses, self._last = 0, (len(read), read[: len(read) - len(found[1])], found[0])
         return found
 
     def begin_read(self) -> None:
@@ -214,7 +223,7 @@ class Recall:
 
     def forget(self) -> None:
         """The parser is going to get bytes."""
-        self._head = None
+        self._head = self._last = None
 
     def learn(self, read: bytes, scope: Scope, body_size: int) -> None:
         """The parser got ``read`` and made a request of it; see ``Head.of``."""

@@ -120,6 +120,11 @@ class ShortWay:
         return command
 
     def _answer_append(self, request: Direct, command: Append, size: int, told: Told) -> None:
+        if type(told) is Appended and not told.closed and told.producer_seq is None and command.if_match is None:
+            self._count(told, command, size)
+            self._metrics.request("POST", 204)
+            request.acknowledge(told.next_offset)
+            return
         try:
             response = self.appended(outcome(told), command, size)
         except ClusterError as error:
@@ -133,10 +138,14 @@ class ShortWay:
 
     def appended(self, outcome: Outcome, command: Append, size: int) -> Response:
         """The answer to an append of ``size`` bytes, which is counted."""
-        if isinstance(outcome, Appended) and command.body and not outcome.duplicate:
+        if isinstance(outcome, Appended):
+            self._count(outcome, command, size)
+        return status.of(outcome, append=command)
+
+    def _count(self, outcome: Appended, command: Append, size: int) -> None:
+        if command.body and not outcome.duplicate:
             self._metrics.appends += 1
             self._metrics.append_bytes += size
-        return status.of(outcome, append=command)
 
     # --------------------------------------------------------------------------------------------------------- reads
 

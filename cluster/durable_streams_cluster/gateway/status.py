@@ -66,17 +66,17 @@ class Response(msgspec.Struct):
 
 def next_offset(offset: Offset) -> Header:
     """The Stream-Next-Offset header."""
-    return (b"stream-next-offset", str(offset).encode())
+    return (b"stream-next-offset", bytes(offset))
 
 
 def first_offset(offset: Offset) -> Header:
     """The Stream-First-Offset header (a superset of the protocol): where what is kept begins."""
-    return (b"stream-first-offset", str(offset).encode())
+    return (b"stream-first-offset", bytes(offset))
 
 
 def offset_tag(offset: Offset) -> Header:
     """An ETag that If-Match of the next append takes as it is."""
-    return (b"etag", b'"%s"' % str(offset).encode())
+    return (b"etag", b'"%s"' % bytes(offset))
 
 
 def integer(name: bytes, value: int) -> Header:
@@ -153,9 +153,14 @@ def created(outcome: Created, location: bytes) -> Response:
     return Response(200 if outcome.existed else 201, headers)
 
 
+def acknowledged(offset: Offset) -> list[Header]:
+    """The headers of each answer to an append that was taken; a plain one gets 204, and no others."""
+    return [*COMMON, next_offset(offset)]
+
+
 def appended(outcome: Appended, *, stored: bool) -> Response:
     """PROTOCOL 5.2: 204; with producer headers 200 for new data, and 204 for a duplicate or a bare close."""
-    headers = [*COMMON, next_offset(outcome.next_offset)]
+    headers = acknowledged(outcome.next_offset)
     if outcome.closed:
         headers.append(CLOSED)
     if outcome.producer_epoch is None or outcome.producer_seq is None:

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from durable_streams_cluster.gateway import paths
 from durable_streams_cluster.gateway.direct import Direct
+from durable_streams_cluster.streams.offsets import Offset
 
 if TYPE_CHECKING:
     from durable_streams_cluster.gateway.app import GatewayApp, Message, Receive, Scope, Send
@@ -85,6 +86,11 @@ class _Answered:
     def answer(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
         self._request.answer(status, headers, body)
         _note(self._span, status)
+        self._span.end()
+
+    def acknowledge(self, offset: Offset) -> None:
+        self._request.acknowledge(offset)
+        _note(self._span, 204)
         self._span.end()
 
     def fail(self, error: Exception) -> None:
