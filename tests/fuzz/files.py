@@ -13,7 +13,7 @@ from durable_streams_cluster.errors import CorruptData, StorageError
 from durable_streams_cluster.storage import recovery
 from durable_streams_cluster.storage.data_dir import FORMATS, DataDir
 from durable_streams_cluster.storage.identity import IdentityFile
-from durable_streams_cluster.storage.recovery import TURNS_KEPT, DurableTurn, check_turns, find_endless, turn_key
+from durable_streams_cluster.storage.recovery import TURNS_KEPT, DurableTurn, check_turns, find_pitfall, turn_key
 from tests.fuzz.draw import Draw
 from tests.fuzz.refusals import told
 
@@ -49,13 +49,15 @@ class InMemory:
 
 
 def check_wal(data: bytes) -> None:
-    """What is found is the type byte of a header of a kind that ours never are, and no header before it is."""
+    """What is found is the first header of a kind that ours never are, or the first zeros before another header."""
     content = log_file(Draw(data))
     for each in (content, data):
-        found = find_endless(cast("Any", InMemory(each)))
+        found = find_pitfall(cast("Any", InMemory(each)))
         headers = list(walk(each))
         endless = [at for at, kind in headers if kind in {5, 6, 7, 8, 11, 131}]
-        assert found == (endless[0] if endless else None)
+        last = max((at for at, kind in headers if kind is not None), default=0)
+        holes = [at for at, kind in headers if kind is None and at < last]
+        assert found == min(endless + holes, default=None)
 
 
 def log_file(draw: Draw) -> bytes:
@@ -71,15 +73,16 @@ def log_file(draw: Draw) -> bytes:
 
 
 def walk(content: bytes) -> Any:
-    """Every header that a reader comes by: its place and type. Zeros end a block; 6 bytes at its end hold none."""
+    """Every header that a reader comes by: its place and type. Zeros (None) end a block; so do its last 6 bytes."""
     for start in range(0, len(content), BLOCK):
         rest = content[start : start + BLOCK]
         at = start
         while len(rest) >= 7:
             length, kind = int.from_bytes(rest[4:6], "little"), rest[6]
-            yield at, kind
             if (length, kind) == (0, 0):
+                yield at, None
                 break
+            yield at, kind
             rest = rest[7 + length :]
             at += 7 + length
 

@@ -7,7 +7,7 @@ import pytest
 
 from durable_streams_cluster.errors import CorruptData
 from durable_streams_cluster.storage.kv import WriteBatch
-from durable_streams_cluster.storage.recovery import find_damage
+from durable_streams_cluster.storage.recovery import BLOCK, find_damage
 from durable_streams_cluster.storage.rocks import RocksKv
 from tests.storage.crashes import DATA, Hand, assert_refused, crash, flip, headers, reopen, turns, wals, write
 
@@ -56,6 +56,16 @@ def test_an_unsynced_end_is_cut(used: Path, tail: str) -> None:
     assert turns(kv) == list(range(1, 151))
     kv.close()
     assert sorted(each.name for each in used.iterdir()) == ["db", "durable-turn", "format", "lock"]
+
+
+def test_an_unsynced_hole_before_a_whole_record_is_cut(used: Path) -> None:
+    """RocksDB would step over it."""
+    content = manifest(used).read_bytes()
+    last = content[headers(manifest(used))[-1] :]
+    manifest(used).write_bytes(content + bytes(-len(content) % BLOCK) + last)
+    kv = reopen(used)
+    assert turns(kv) == list(range(1, 146))
+    kv.close()
 
 
 def test_a_flipped_bit_anywhere_loses_nothing(used: Path, tmp_path: Path) -> None:

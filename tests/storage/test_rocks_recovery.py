@@ -10,7 +10,7 @@ from rocksdict import Options, Rdict
 
 from durable_streams_cluster.errors import CorruptData, StorageError
 from durable_streams_cluster.storage.kv import WriteBatch
-from durable_streams_cluster.storage.recovery import DurableTurn, find_endless
+from durable_streams_cluster.storage.recovery import DurableTurn, find_pitfall
 from durable_streams_cluster.storage.rocks import RocksKv
 from tests.kv import has
 from tests.storage.crashes import (
@@ -216,7 +216,7 @@ def test_a_damaged_table_file_is_an_error_and_not_an_end(tmp_path: Path) -> None
         kv.close()
 
 
-# --- Damage that RocksDB reads for ever: without find_endless, each of these hangs
+# --- Damage that RocksDB reads for ever: without find_pitfall, each of these hangs
 
 
 def test_endless_damage_to_the_unsynced_tail_is_cut(
@@ -285,7 +285,7 @@ def test_a_sound_file_has_no_endless_damage(kv: RocksKv, tmp_path: Path) -> None
             kv.write(batch)
     wal = wals(tmp_path / "kv")[-1]
     assert wal.stat().st_size > 5 * MIB
-    assert find_endless(wal) is None
+    assert find_pitfall(wal) is None
     content = wal.read_bytes()
     assert {content[at + 6] for at in headers(wal)} == {1, 2, 3, 4}, "whole, first, middle and last"
 

@@ -31,8 +31,10 @@ _NOTE: Final = 2 * _SLOT
 
 _CURRENT: Final = re.compile(rb"MANIFEST-[0-9]{6,}\n")
 
-_BLOCK: Final = 32 * 1024
-_HEADER: Final = 7
+BLOCK: Final = 32 * 1024
+"""A WAL or MANIFEST is read in blocks of so many bytes."""
+HEADER: Final = 7
+"""Bytes before each record of a WAL or MANIFEST."""
 _ENDLESS: Final = frozenset({5, 6, 7, 8, 11, 131})
 """Types of records in recycled files, which ours are not."""
 _FIRST: Final = 2
@@ -120,13 +122,16 @@ def read_current(path: Path) -> Path:
     return manifest
 
 
-def find_endless(path: Path) -> int | None:
-    """Where in a WAL or MANIFEST RocksDB would stop for ever, in bytes from the start, or None.
+def find_pitfall(path: Path) -> int | None:
+    """At which byte of a WAL or MANIFEST RocksDB would stop for ever, or skip records in silence; or None.
 
     Its reader takes a record type that only recycled files have for a bad record without stepping over it, and reads
     it again, in every recovery mode, holding the interpreter lock (RocksDB 10.4.2; facebook/rocksdb#13333). One
     flipped bit makes such a type of an ordinary one, and so can a disk that was full. So the headers are walked here
     as that reader would; it skips what fails its checksum, and therefore sees some of these headers, but no others.
+
+    Zeros in the place of a header it takes for the end of a block. If a record happens to begin with a later block, it
+    goes on there: what a power cut did to bytes that were never synced would look like a loss in the middle.
 
     Raises:
         OSError: as the system says.
@@ -134,16 +139,20 @@ def find_endless(path: Path) -> int | None:
     """
     with path.open("rb") as file:
         start = 0
-        while block := file.read(_BLOCK):
-            at, last = 0, len(block) - _HEADER
+        hole: int | None = None
+        while block := file.read(BLOCK):
+            at, last = 0, len(block) - HEADER
             while at <= last:
                 kind = block[at + 6]
                 length = block[at + 4] | block[at + 5] << 8
+                if kind == length == 0:
+                    hole = start + at if hole is None else hole
+                    break
+                if hole is not None:
+                    return hole
                 if kind in _ENDLESS:
                     return start + at
-                if kind == length == 0:
-                    break
-                at += _HEADER + length
+                at += HEADER + length
             start += len(block)
     return None
 
@@ -161,14 +170,14 @@ def find_damage(path: Path) -> int | None:
         start = 0
         begun: int | None = None
         """Where the record began that goes on in this block."""
-        while block := file.read(_BLOCK):
-            at, last = 0, len(block) - _HEADER
+        while block := file.read(BLOCK):
+            at, last = 0, len(block) - HEADER
             while at <= last:
                 kind = block[at + 6]
                 length = block[at + 4] | block[at + 5] << 8
                 if kind == length == 0 and begun is None:
                     break
-                end = at + _HEADER + length
+                end = at + HEADER + length
                 goes_on = kind in _GO_ON
                 if goes_on == (begun is None) or end > len(block) or not _is_sound(block[at:end]):
                     return start + at if begun is None else begun

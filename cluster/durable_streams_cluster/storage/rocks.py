@@ -26,6 +26,7 @@ from durable_streams_cluster.storage.rocks_open import FAMILIES, WRITE_BUFFER, S
 from durable_streams_cluster.storage.rocks_read import RocksReader
 from durable_streams_cluster.storage.rocks_room import Room, make_hidden_room, make_room
 from durable_streams_cluster.storage.space import Ballast, Measure, Share, measure
+from durable_streams_cluster.storage.zeros import Zeros
 
 _RECORD_EVERY_MS: Final = 1000
 """``durable-turn`` is written at most this often, in milliseconds."""
@@ -73,6 +74,7 @@ class RocksKv(RocksReader):
         self._flushed_ms = 0
         self._room = Room(database, families, directory.db, share, compacting=setup.compacting)
         self._levels = Levels((*families, database), families[Family.DATA], setup.flush_bytes)
+        self._zeros = Zeros(directory.db, setup.flush_bytes)
         self._closed = False
         self._disk = threading.Lock()
         """Held by whoever syncs, flushes or closes."""
@@ -197,7 +199,9 @@ class RocksKv(RocksReader):
                     rows.put(reclaim.mark_key(each), reclaim.mark_value(each))
                 else:
                     rows.delete(reclaim.mark_key(each))
+            size = rows.size_in_bytes()
             self._database.write(rows)
+            self._zeros.wrote(size, self.sync_count)
             if dead or corrections:
                 self._waiting.written(dead, corrections, self._clock.steady_ms())
             # Only now: a sync that runs meanwhile must not count a write that was not finished when it began.
@@ -253,6 +257,7 @@ class RocksKv(RocksReader):
         """
         with self._disk, self._gate:
             self._sync(record=True)
+            self._zeros.switch()
             unwritten = self._unwritten()
             try:
                 # The first one starts a new WAL; the others find it empty and start none.
@@ -275,6 +280,7 @@ class RocksKv(RocksReader):
         """
         with self._disk, self._gate:
             self._sync(record=True)
+            self._zeros.switch()
             make_directory(place)
             for name in SMALL_FILES:
                 shutil.copyfile(self._directory.path / name, place / name)

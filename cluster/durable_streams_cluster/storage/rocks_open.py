@@ -35,7 +35,7 @@ from durable_streams_cluster.storage.recovery import (
     check_families,
     check_turns,
     find_damage,
-    find_endless,
+    find_pitfall,
     read_current,
     turn_key,
 )
@@ -156,14 +156,14 @@ def _holds_data(path: Path) -> bool:
     return any(path.glob("*.sst")) or bool(full_wals(path))
 
 
-def _cut_endless(path: Path, setup: Setup, durable_turn: int) -> None:
-    """Cut a WAL where RocksDB would read for ever, when only unsynced bytes are lost; see ``find_endless``."""
+def _cut_pitfall(path: Path, setup: Setup, durable_turn: int) -> None:
+    """Cut a WAL where RocksDB would go astray, when only unsynced bytes are lost; see ``find_pitfall``."""
     manifest = read_current(path)
-    if (at := find_endless(manifest)) is not None:
+    if (at := find_pitfall(manifest)) is not None:
         raise CorruptData(f"{manifest} is damaged at byte {at}. {NEXT_STEP}")
     logs = wals(path)
     for place, wal in enumerate(logs):
-        at = find_endless(wal)
+        at = find_pitfall(wal)
         if at is None:
             continue
         if any(later.stat().st_size for later in logs[place + 1 :]):
@@ -224,11 +224,11 @@ def _cut_manifest(path: Path, setup: Setup, durable_turn: int) -> bool:
 
     """
     manifest = read_current(path)
-    at = find_damage(manifest)
+    at = min((at for at in (find_damage(manifest), find_pitfall(manifest)) if at is not None), default=None)
     if at is None:
         return False
     logs = wals(path)
-    cut = {wal: end for wal in logs if (end := find_endless(wal)) is not None}
+    cut = {wal: end for wal in logs if (end := find_pitfall(wal)) is not None}
     with _aside(path, [path / "CURRENT", manifest, *path.glob("*.sst"), *logs], cut | {manifest: at}) as aside:
         try:
             database = setup.open(aside, DBRecoveryMode.point_in_time(), read_only=True)
@@ -264,7 +264,7 @@ def _warn(damage: str, durable_turn: int, turn: int) -> None:
 
 def _inspect(path: Path, setup: Setup, durable_turn: int) -> tuple[DBRecoveryMode, int]:
     """The recovery mode in which nothing that was synced is lost, and the newest turn that it recovers."""
-    _cut_endless(path, setup, durable_turn)
+    _cut_pitfall(path, setup, durable_turn)
     mode = DBRecoveryMode.tolerate_corrupted_tail_records()
     damage = None
     try:

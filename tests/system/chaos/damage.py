@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from tests.storage.crashes import used
 from tests.system.chaos import members
 from tests.system.chaos.cluster import Node
 from tests.system.chaos.processes import BETWEEN
@@ -95,7 +96,7 @@ def harm(place: Path, kind: str, chance: random.Random, *, cut: bool) -> str:
     assert files, f"no file in {place} is {kind}"
     path = chance.choice(files)
     content = bytearray(path.read_bytes())
-    at = chance.randrange(len(content))
+    at = chance.randrange(used(path))
     if cut:
         path.write_bytes(content[:at])
         return f"{kind}: {path.name} cut at {at} of {len(content)}"

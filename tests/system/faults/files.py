@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from tests.storage.crashes import used
 from tests.system.faults.life import NEVER, ContradictionError, FaultServer, Life, mentions
 from tests.system.kill.wire import BrokenError
 from tests.system.power.journal import Model, Snapshot, settle
@@ -82,11 +83,12 @@ def unsynced(folder: Path, seed: str, damage: Damage) -> str:
         life.load(life.chance.randint(20, 400), server.kill)
         server.shim.clear()
         wal, synced = _newest_wal(server, before)
-        content = bytearray(wal.read_bytes())
-        unsynced_bytes = len(content) - synced
+        size, content = wal.stat().st_size, bytearray(wal.read_bytes()[: used(wal)])
+        unsynced_bytes = max(0, len(content) - synced)
         if unsynced_bytes:
             damage(content, synced, life.chance)
-            wal.write_bytes(content)
+            keeps_zeros = size > used(wal) and life.chance.random() < 0.5
+            wal.write_bytes(content.ljust(size, b"\0") if keeps_zeros else content)
         _forget_journal(server)
         life.begin()
         life.go_on()
@@ -103,7 +105,8 @@ def _newest_wal(server: FaultServer, before: Snapshot) -> tuple[Path, int]:
     model = Model(before, shim.journal, shim.root, shim.graveyard)
     wal = max((server.data / "db").glob("*.log"), key=lambda each: int(each.stem))
     file = model.files[wal.stat().st_ino]
-    return wal, max((change.after for change in file.changes if change.synced), default=0)
+    records = [change for change in file.changes if change.synced and any(change.new)]  # Not ``storage.zeros``.
+    return wal, max((change.offset + change.result for change in records), default=0)
 
 
 def _forget_journal(server: FaultServer) -> None:
@@ -134,7 +137,7 @@ def older_wal(folder: Path, seed: str) -> str:
         server.shim.clear()
         wal = life.chance.choice(_live(server)[:-1])
         with wal.open("r+b") as file:
-            file.truncate(life.chance.randint(0, wal.stat().st_size - 1))
+            file.truncate(life.chance.randrange(used(wal)))
         return _refused_or_intact(life, wal.name)
     finally:
         life.end()
@@ -162,7 +165,7 @@ def flipped(folder: Path, seed: str, pattern: str) -> str:
             raise ContradictionError(f"the load made no {pattern}")
         path = life.chance.choice(files)
         content = bytearray(path.read_bytes())
-        at = life.chance.randrange(len(content))
+        at = life.chance.randrange(used(path))
         content[at] ^= 1 << life.chance.randrange(8)
         path.write_bytes(content)
         return _refused_or_intact(life, path.name)
