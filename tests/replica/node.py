@@ -98,12 +98,15 @@ class Node:
         self.replica.durable(ticket)
 
     def settle(self) -> None:
-        """Turns and syncs until nothing is left to do."""
-        more = self.turn().more
-        while self.unsynced or more:
+        """Turns and syncs until nothing is left to do; time passes only for writes that wait for others."""
+        while True:
+            effects = self.turn()
             if self.unsynced:
                 self.sync()
-            more = self.turn().more
+            elif effects.held_ms and self.replica.group.waits:
+                self.steady_ms += effects.held_ms
+            elif not effects.more:
+                return
 
     def boot(self) -> "Node":
         self.replica.tick()

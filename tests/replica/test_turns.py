@@ -120,7 +120,6 @@ def test_what_comes_in_while_an_entry_is_under_way_shares_the_next() -> None:
         assert node.turn().held_ms == HOLD_MS - node.steady_ms
     assert len(node.entries()) == before + 1
     node.sync()
-    assert not node.turn().held_ms
     node.settle()
     assert [commands for _, commands, _ in node.entries()[before:]] == [
         [append("s", b"1")],

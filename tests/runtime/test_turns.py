@@ -38,3 +38,16 @@ def test_a_turn_in_time_comes_when_it_was_first_asked_for() -> None:
         assert len(taken) == 1
 
     simulate(main)
+
+
+def test_an_earlier_time_takes_the_place_of_a_later_one() -> None:
+    async def main() -> None:
+        taken: list[float] = []
+        loop = asyncio.get_running_loop()
+        turns = Turns(loop, lambda: taken.append(loop.time()))
+        turns.within(20)
+        turns.within(2)
+        await asyncio.sleep(0.1)
+        assert taken == [0.002]
+
+    simulate(main)

@@ -72,7 +72,7 @@ class Applier:
         for run in self._runs(entry):
             command = run[0][0]
             if type(command) is Append:
-                appends = machine.apply_run(self._store, [cast("Append", each) for each, _ in run], stamp)
+                appends = machine.apply_run(self._store, cast("list[Append]", [each for each, _ in run]), stamp)
                 outcomes, writes, wakes = appends.outcomes, appends.writes, appends.wakes
             else:
                 applied = machine.apply(self._store, command, stamp)

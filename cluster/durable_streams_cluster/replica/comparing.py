@@ -23,6 +23,8 @@ class Comparing:
 
     def look(self, hashes: Hashes, effects: Effects) -> None:
         """See to what is new, and tell others; raises ``CorruptData`` when a majority is against this node."""
+        if not hashes.has_news:
+            return
         core, members = self._core, self._core.membership
         for hashed in hashes.compare(members.voters, leads=core.role is Role.LEADER):
             told = StateHash(self._build, hashed)

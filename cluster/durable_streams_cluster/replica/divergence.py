@@ -89,6 +89,11 @@ class Hashes:
         self._theirs.append((sender, theirs))
         self._fresh += [mine for mine in self._mine if mine.upto == theirs.upto]
 
+    @property
+    def has_news(self) -> bool:
+        """Whether there is something to compare: in one of ``WINDOW`` turns, about."""
+        return bool(self._fresh)
+
     def compare(self, voters: Collection[NodeId], *, leads: bool) -> list[Hashed]:
         """See to what is new.
 

@@ -99,9 +99,9 @@ class Group:
         """With what this life of this node began; others ask (``raft.lives``)."""
         self.time = ClusterTime(applied.cluster_ms, now)
         self.levels = Levels(place.level, applied.level)
-        self.lead = Lead(self.core, self.log, self.time, self.levels)
-        self.intake = Intake()
         self._own = Proposals(place.incarnation)
+        self.lead = Lead(self.core, self.log, self.time, self.levels, self._own)
+        self.intake = Intake()
         self._applier = Applier(self.store, self._own, self.levels)
         self._comparing = Comparing(group, self.core, place.build)
         self._count_members()
@@ -386,7 +386,7 @@ class Group:
         asked = self._barriers.ask()
         if asked is not None:
             self.core.read_index(asked[0])
-        effects.held_ms = self.lead.append(self._own, now, syncing=syncing)
+        effects.held_ms = self.lead.append(now, syncing=syncing)
 
     # -------------------------------------------------------------------------------------------------- what is ready
 

@@ -8,6 +8,7 @@ from durable_streams_cluster.limits import MAX_ENTRY_BYTES, MAX_INFLIGHT_BYTES
 from durable_streams_cluster.raft import EntryKind, RaftCore, Role
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
 from durable_streams_cluster.replica.exchange import Forward, Reason, Refused
+from durable_streams_cluster.replica.gathering import Gathering
 from durable_streams_cluster.replica.letters import Letters, by_no_leader
 from durable_streams_cluster.replica.levels import SILENT, Levels
 from durable_streams_cluster.replica.proposals import Proposals, size_of
@@ -23,7 +24,9 @@ HOLD_MS = 20
 class Lead:
     """Of one group; it does nothing while the node follows."""
 
-    def __init__(self, core: RaftCore, log: RaftLogStore, time: ClusterTime, levels: Levels) -> None:
+    def __init__(self, core: RaftCore, log: RaftLogStore, time: ClusterTime, levels: Levels, own: Proposals) -> None:
+        """``own`` are the writes that came in at this node."""
+        self._own = own
         self._core = core
         self._log = log
         self._time = time
@@ -38,6 +41,7 @@ class Lead:
         self._foreign: deque[tuple[Proposal, int]] = deque()
         """Of other nodes, to be proposed in the next turn; with their size."""
         self._letters = Letters()
+        self._gathering = Gathering()
         self._unapplied: deque[tuple[Index, int]] = deque()
         """Entries proposed here and not applied, and their bytes."""
         self._unapplied_bytes = 0
@@ -97,22 +101,27 @@ class Lead:
 
     @property
     def holds(self) -> bool:
-        """Whether this node leads and entries are under way: what comes in now shares the next one.
+        """Whether this node leads, and what comes in now shares an entry with what comes later.
 
-        An entry costs its leader and each follower as much time as twenty small appends (measured). With one under way
-        at a time, one part of the writers is answered and writes again while the other part's appends are replicated,
-        and the news of what is committed travels with the next entry.
+        An entry costs its leader and each follower as much time as twenty small appends (measured). So one is under way
+        at a time, and the next may wait for the writers that it answers (``gathering``).
         """
-        return self._core.may_propose and self._core.has_uncommitted
+        return (self._waiting < self._gathering.expected or self._core.has_uncommitted) and self._core.may_propose
 
-    def held_ms(self, now: Now, *, waits: bool, syncing: bool) -> int | None:
-        """What ``append`` would return; None: it would append something. ``waits``: whether writes of this node do."""
-        if not (waits or self._foreign):
+    @property
+    def _waiting(self) -> int:
+        return self._own.waiting + len(self._foreign)
+
+    def held_ms(self, now: Now, *, syncing: bool) -> int | None:
+        """What ``append`` would return; None: it would do something."""
+        if self._gathering.expected:
+            return self._gathering.left_ms(self._waiting, now.steady_ms) or None
+        if not self._waiting:
             return 0
         held_ms = max(0, self._appended_ms + HOLD_MS - now.steady_ms)
-        return held_ms if self.holds and (held_ms or syncing) else None
+        return held_ms if self._core.has_uncommitted and (held_ms or syncing) else None
 
-    def append(self, own: Proposals, now: Now, *, syncing: bool) -> int:
+    def append(self, now: Now, *, syncing: bool) -> int:
         """Append all that waits, what came in here and what others forwarded; or hold it.
 
         Nothing that came in here is appended while so much waits to be applied: where no majority answers, clients are
@@ -122,13 +131,16 @@ class Lead:
         while this disk is busy with it (``syncing``), another could only wait for the disk, too.
 
         Returns:
-            For how many milliseconds it may still be held; 0 when nothing waits, or the end of the sync is waited for.
+            For how many milliseconds it may still be held; 0 when nothing is waited for, or the end of the sync.
 
         """
-        self._left = False
-        held_ms = self.held_ms(now, waits=own.waits, syncing=syncing)
+        own, self._left = self._own, False
+        if not self._core.has_uncommitted:
+            self._gathering.committed(self._waiting, now.steady_ms)
+        held_ms = self.held_ms(now, syncing=syncing)
         if held_ms is not None:
             return held_ms
+        self._gathering.end(self._waiting)
         self._appended_ms = now.steady_ms
         while own.waits and not self._is_full:
             self._append([each.proposal for each in own.take(MAX_ENTRY_BYTES)], now)
@@ -160,6 +172,7 @@ class Lead:
             prepared.append(each if command is each.command else Proposal(each.origin, command))
         data = encode_proposals(prepared)
         made = self._core.propose(EntryKind.COMMANDS, data, self._time.at(now), now.wall_ms)
+        self._gathering.appended(len(proposals), len(data), now.steady_ms)
         self._unapplied.append((made.index, len(data)))
         self._unapplied_bytes += len(data)
 
@@ -180,6 +193,7 @@ class Lead:
     def drop(self) -> None:
         """Not leading any more: whoever sent what waits gives it to the next leader."""
         self._foreign.clear()
+        self._gathering = Gathering()
         self._unapplied.clear()
         self._unapplied_bytes = 0
         self._left = False

@@ -89,6 +89,11 @@ class Proposals:
         return bool(self._unsent)
 
     @property
+    def waiting(self) -> int:
+        """How many these are, at most."""
+        return len(self._unsent)
+
+    @property
     def oldest(self) -> int:
         """The number of the one that has waited longest; 0 when none waits."""
         return next(iter(self._open), 0)

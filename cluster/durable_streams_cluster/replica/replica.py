@@ -112,7 +112,7 @@ class Replica:
         if group.core.may_propose:
             if group.members.has_more:
                 return None
-            return group.lead.held_ms(now, waits=group.waits, syncing=syncing)
+            return group.lead.held_ms(now, syncing=syncing)
         return None if group.waits else 0
 
     def urgent(self) -> Effects:

@@ -17,6 +17,8 @@ class Turns:
         """The loop takes one next."""
         self.in_time = False
         """One comes in bounded time."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._at_s = 0.0
 
     def soon(self) -> None:
         """Take one when the loop comes to it; it serves all that is noted until then."""
@@ -25,10 +27,14 @@ class Turns:
             self._loop.call_soon(self._now)
 
     def within(self, ms: int) -> None:
-        """Take one after ``ms``; once that is asked for, only the first time counts."""
-        if not self.in_time:
-            self.in_time = True
-            self._loop.call_later(ms / 1000, self._late)
+        """Take one after ``ms``; of all times that are asked for until then, the earliest counts."""
+        at_s = self._loop.time() + ms / 1000
+        if self.in_time and self._at_s <= at_s:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self.in_time, self._at_s = True, at_s
+        self._timer = self._loop.call_later(ms / 1000, self._late)
 
     def _now(self) -> None:
         self.due = False

@@ -165,6 +165,6 @@ Command = Create | Append | Delete | Touch | Expire | Rearm | Trim | Compact
 
 def grows(command: Command) -> TypeGuard[Create | Append | Compact]:
     """Whether a command only takes room. The others give some back, or take next to none and must go on."""
-    if isinstance(command, Compact):
-        return bool(command.kept)
-    return bool(command.body) if isinstance(command, Append) else isinstance(command, Create)
+    if isinstance(command, Append):
+        return bool(command.body)
+    return bool(command.kept) if isinstance(command, Compact) else isinstance(command, Create)
