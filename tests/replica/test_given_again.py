@@ -165,23 +165,40 @@ def test_nothing_is_taken_behind_a_letter_that_was_dropped() -> None:
     assert writer.content("s") == b"first,second,"
 
 
-def test_nothing_is_taken_behind_a_letter_that_is_given_again_and_found_no_room(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_nothing_is_taken_behind_a_letter_that_found_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lead, "MAX_INFLIGHT_BYTES", 6_000)
     leader = Trio().boot().leader.replica.group.lead
     small, large = (Proposal(Origin(77, number), append("s", bytes(size))) for number, size in enumerate((0, 9_000), 1))
 
-    def letter(proposal: Proposal, run: int, number: int, *, again: bool) -> Forward:
-        return Forward((proposal,), Term(0), run, number, again)
+    def letter(proposal: Proposal, run: int, number: int) -> Forward:
+        return Forward((proposal,), Term(0), run, number)
 
-    assert not leader.take(letter(small, 1, 0, again=False))
-    assert refused(leader.take(letter(large, 1, 1, again=False))) == [(Reason.OVERLOADED, (2,))]
-    assert not leader.take(letter(small, 1, 2, again=False)), "whoever sent the large one was told that it failed"
-    assert refused(leader.take(letter(large, 2, 0, again=True))) == [(Reason.OVERLOADED, (2,))]
-    assert refused(leader.take(letter(small, 2, 1, again=False))) == [(Reason.OVERLOADED, (1,))]
-    assert not leader.take(letter(small, 1, 3, again=False)), "of an earlier run: it was given again since"
-    assert not leader.take(letter(small, 3, 0, again=True))
+    assert not leader.take(letter(small, 1, 0))
+    assert refused(leader.take(letter(large, 2, 0))) == [(Reason.OVERLOADED, (2,))]
+    assert refused(leader.take(letter(small, 2, 1))) == [(Reason.OVERLOADED, (1,))]
+    assert not leader.take(letter(small, 1, 1)), "of an earlier run: it was given again since"
+    assert not leader.take(letter(small, 3, 0))
+
+
+@pytest.mark.parametrize("reason", [Reason.OVERLOADED, Reason.FULL])
+def test_a_write_whose_refusal_was_lost_does_not_come_behind_a_later_one(reason: Reason) -> None:
+    """The later one was taken, and the first given again when it seemed lost: both were acknowledged."""
+    trio = Trio().boot()
+    trio.done(create("s"))
+    leader = trio.leader.replica.group.lead
+    writer = next(node for node in trio.nodes.values() if node is not trio.leader)
+    trio.passes = lambda sender, to, message: not isinstance(message, Refused)
+    leader.refuses = lambda command, size: reason
+    writer.propose(append("s", b"first,"), "first")
+    trio.tick()
+    trio.passes = lambda sender, to, message: True
+    leader.refuses = lambda command, size: None
+    writer.propose(append("s", b"second,"), "second")
+    trio.tick(2 * GIVE_AGAIN_TICKS)
+    writer.propose(append("s", b"third,"), "third")
+    trio.tick(2)
+    assert writer.content("s") == b"first,third,", "the second was refused"
+    assert not writer.replica.group.pending
 
 
 def test_where_no_disk_has_room_writes_are_refused_at_once_also_after_an_election() -> None:

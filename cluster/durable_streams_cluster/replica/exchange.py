@@ -22,9 +22,9 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """Grows each time that the sender gives anew what was refused or may be lost. 0: an older build's."""
     number: int = 0
     """Of this letter in the run, from 0 on: each is taken only behind the one before."""
-    again: bool = False
-    """Some of these may be in a log since they were given before: refused now, they come again, and nothing may
-    overtake them."""
+    again: bool = True
+    """For the leaders of older builds, which let others overtake what they refused unless it says that it may come
+    again. Any may: its refusal can be lost."""
 
 
 class Reason(IntEnum):

@@ -122,9 +122,8 @@ class Following:
         while self._own.waits and not self._own.is_held(MAX_ENTRY_BYTES):
             taken = self._own.take(MAX_ENTRY_BYTES)
             if taken:
-                again = any(len(own.given) > 1 for own in taken)
                 proposals = tuple(own.proposal for own in taken)
-                send(Forward(proposals, self._given_to[0], self._own.run, self._own.letters - 1, again))
+                send(Forward(proposals, self._given_to[0], self._own.run, self._own.letters - 1))
         asked = self._barriers.ask()
         if asked is not None:
             number, barriers = asked

@@ -1,8 +1,8 @@
 """What other nodes forward to a leader, in letters: each is taken only behind the one before.
 
 Counter-example: while the store stalls a letter is dropped, and the one behind it taken. What the first had is given
-again after three seconds, behind appends that its client had sent later. Or: a write that was given to another leader
-before finds no room at this one, and what was sent behind it does. The first comes again, too late.
+again after three seconds, behind appends that its client had sent later. Or: a write finds no room, what was sent
+behind it does, and the refusal is lost on its way. The first comes again, too late.
 """
 
 from collections.abc import Callable
@@ -25,7 +25,7 @@ class _Run(msgspec.Struct):
     reason: Reason | None = None
     """Why a write was refused last."""
     again: int = 0
-    """The first write that was refused and will come again: none behind it is taken before that."""
+    """The first write that was refused. It may come again: none behind it is taken before its sender begins anew."""
 
 
 class Letters:
@@ -46,8 +46,6 @@ class Letters:
             return [Refused(Reason.GAP, _sequences(forward), origin, run.number, run.again or run.last + 1)]
         run.letters += 1
         run.last = forward.proposals[-1].origin.sequence
-        if not run.again:
-            run.reason = None
         refused: dict[Reason, list[int]] = {}
         for proposal in forward.proposals:
             # Nor does what is behind one that finds no room find any, however small.
@@ -56,7 +54,7 @@ class Letters:
             if reason is not None:
                 run.reason = reason
                 refused.setdefault(reason, []).append(proposal.origin.sequence)
-        if refused and forward.again and not run.again:
+        if refused and not run.again:
             run.again = min(map(min, refused.values()))
         return [Refused(reason, tuple(each), origin, run.number, run.again) for reason, each in refused.items()]
 
