@@ -28,7 +28,7 @@ class Editor(Client):
     async def run(self) -> None:
         self.doc: Doc[Any] = Doc(client_id=1)
         self._updates = list[bytes]()
-        self._watching = self.doc.observe(self._changed)
+        watching = self.doc.observe(self._changed)
         text = self.doc.get("text", type=Text)
         late = list[bytes]()
         self._known: list[Known] = [(self.doc.get_update(), START)]
@@ -52,6 +52,7 @@ class Editor(Client):
             self.random.shuffle(late)
             while late and self.random.random() < 0.7:
                 await self._write(late.pop())
+        self.doc.unobserve(watching)  # A circle through Rust, which no collector sees: the whole world would stay.
         for each in late:
             await self._write(each)
 

@@ -1,6 +1,7 @@
 """The simulation itself: a seed is always the same run, disks forget what they should, and what is wrong is seen."""
 
 import asyncio
+import gc
 import os
 import subprocess
 import sys
@@ -16,7 +17,7 @@ from tests.kv import has
 from tests.sim import runs
 from tests.sim.disk import NodeDisk, SimDisk
 from tests.sim.loop import VirtualLoop, context_of
-from tests.sim.world import LEAST_ACKED, LEAST_FAULTS, run
+from tests.sim.world import LEAST_ACKED, LEAST_FAULTS, World, run
 
 
 def test_the_same_seed_is_the_same_run_in_another_process() -> None:
@@ -41,6 +42,14 @@ def test_a_seed_has_no_violation(number: int) -> None:
     assert result.wrong == [], f"python -m tests.sim --seed {number}"
     assert result.acked >= LEAST_ACKED
     assert result.faults >= LEAST_FAULTS
+
+
+def test_a_seed_leaves_no_world_behind() -> None:
+    """Each has some 8 MB, and a process runs thousands."""
+    run(60)
+    for _ in range(2):  # What a coroutine does at its end may keep it for one more.
+        gc.collect()
+    assert not [each for each in gc.get_objects() if type(each) is World and each.seed == 60]
 
 
 # ------------------------------------------------------------------------------------------------ it sees what is wrong
