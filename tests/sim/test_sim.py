@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import logging
 import os
 import subprocess
 import sys
@@ -44,8 +45,9 @@ def test_a_seed_has_no_violation(number: int) -> None:
     assert result.faults >= LEAST_FAULTS
 
 
-def test_a_seed_leaves_no_world_behind() -> None:
+def test_a_seed_leaves_no_world_behind(caplog: pytest.LogCaptureFixture) -> None:
     """Each has some 8 MB, and a process runs thousands."""
+    caplog.set_level(logging.CRITICAL + 1)  # pytest keeps what is logged, with all that an exception knows.
     run(60)
     for _ in range(2):  # What a coroutine does at its end may keep it for one more.
         gc.collect()
