@@ -44,7 +44,7 @@ def woken(write_port: int, read_port: int, path: str, seconds: float) -> dict[st
     """Append to delivery, one reader that waits: milliseconds."""
     taken = sorted(asyncio.run(_woken(write_port, read_port, path, seconds)))
     median = statistics.median(taken) * 1e3
-    return {"rate": median, "p50_ms": median, "p99_ms": taken[int(len(taken) * 0.99)] * 1e3}
+    return {"rate": median, "p50_ms": median, "p99_ms": taken[int(len(taken) * 0.99)] * 1e3, "appends": len(taken)}
 
 
 def paced(contender: Contender, path: str, readers: int, per_second: float, seconds: float) -> dict[str, float]:

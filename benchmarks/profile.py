@@ -1,8 +1,8 @@
 """python -m benchmarks.profile: where the processor's time goes while appends are stored.
 
-Starts one node or three, lets wrk append to the leader, and looks at the leader and at one follower: with py-spy, which
-names functions (and writes a flame graph), and with perf, if it is here, which knows what is below Python. A round is
-one append of each connection.
+Starts one node or three, appends to the leader, and looks at the leader and at one follower: with py-spy, which names
+functions (and writes a flame graph), and with perf, if it is here, which knows what is below Python. A round is one
+append of each connection, or as many records as a producer has under way.
 """
 
 import argparse
@@ -15,12 +15,14 @@ import subprocess
 import sys
 import tempfile
 from collections import Counter
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from benchmarks import latency
 from benchmarks.load import ROOT
-from benchmarks.three import STREAM, leader_of
+from benchmarks.three import STREAM, At, Producing, leader_of
 from benchmarks.wrk import wrk
-from tests.cluster import running_cluster
+from tests.cluster import LocalCluster, running_cluster
 
 CACHE = ROOT / ".cache" / "profile"
 TICKS = os.sysconf("SC_CLK_TCK")
@@ -79,10 +81,29 @@ def watchers(pid: int, place: Path, name: str, seconds: int) -> list[subprocess.
     return [subprocess.Popen(each, stdin=quiet, stdout=quiet, stderr=quiet) for each in commands]
 
 
+@contextlib.contextmanager
+def loading(cluster: LocalCluster, kind: str, at_once: int) -> Iterator[Callable[[int], float]]:
+    """What appends for so many seconds, and says how many rounds that were."""
+    leader = leader_of(cluster)
+    if kind == "producer":
+        with contextlib.closing(Producing(cluster, None)) as producing:
+            yield lambda seconds: producing.ours(at_once, seconds)["rate"] * seconds / at_once
+    elif kind == "long-poll":
+        port = leader.server.ports["http"]
+        reader = next((At(url).ports["http"] for url in cluster.urls if url != leader.server.url), port)
+        yield lambda seconds: latency.woken(port, reader, STREAM, seconds)["appends"]
+    else:
+        leader.create(f"{STREAM}0", "text/plain")
+        words = [f"/v1/stream/{STREAM}", "1"]
+        yield lambda seconds: wrk([leader.server.url], "append.lua", words, at_once, seconds)["good"] / at_once
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.profile", description=__doc__)
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=3, help="(default %(default)s)")
-    parser.add_argument("--connections", type=int, default=32, help="of wrk (default %(default)s)")
+    loads = ("wrk", "producer", "long-poll")
+    parser.add_argument("--load", choices=loads, default="wrk", help="as rows 1 to 4, 6, and 11 (default %(default)s)")
+    parser.add_argument("--connections", type=int, default=32, help="or records under way (default %(default)s)")
     parser.add_argument("--seconds", type=int, default=5, help="(default %(default)s)")
     parser.add_argument("--rows", type=int, default=40, help="functions that are shown (default %(default)s)")
     options = parser.parse_args()
@@ -91,21 +112,16 @@ def main() -> int:
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=place)))
         cluster = stack.enter_context(running_cluster(folder=folder / "nodes", nodes=options.nodes))
-        leader = leader_of(cluster)
-        leader.create(f"{STREAM}0", "text/plain")
-
-        def load(seconds: int) -> float:
-            words = [f"/v1/stream/{STREAM}", "1"]
-            return wrk([leader.server.url], "append.lua", words, options.connections, seconds)["good"]
-
+        load = stack.enter_context(loading(cluster, options.load, options.connections))
         load(2)
-        before = {name: used(pid) for name, pid in cluster.pids.items()}
-        rounds = load(options.seconds) / options.connections
-        print(f"{options.connections} connections, {rounds * options.connections / options.seconds:,.0f} appends/s")
-        for name, pid in cluster.pids.items():
+        pids = cluster.pids | ({} if options.load == "wrk" else {"the load": os.getpid()})
+        before = {name: used(pid) for name, pid in pids.items()}
+        rounds = load(options.seconds)
+        print(f"{rounds / options.seconds:,.0f} rounds/s")
+        for name, pid in pids.items():
             seconds, switches = (now - then for now, then in zip(used(pid), before[name], strict=True))
-            role = "leads" if name == cluster.leader() else "follows"
-            print(f"{name} {role}: {1000 * seconds / rounds:.2f} ms and {switches / rounds:.0f} switches a round")
+            role = " leads" if name == cluster.leader() else " follows" if name in cluster.names else ""
+            print(f"{name}{role}: {1000 * seconds / rounds:.2f} ms and {switches / rounds:.0f} switches a round")
         follower = next((name for name in cluster.names if name != cluster.leader()), None)
         watched = {"leader": cluster.pids[cluster.leader()]}
         watched |= {"follower": cluster.pids[follower]} if follower is not None else {}

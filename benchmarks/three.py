@@ -104,13 +104,14 @@ class Producing:
 
     def rows(self) -> Iterator[Row]:
         for window in (1, 32, 128, 1000):
-            takes: dict[str, Take] = {"ours": partial(self._ours, window)}
+            takes: dict[str, Take] = {"ours": partial(self.ours, window)}
             if self.publisher is not None:
                 takes["nats"] = partial(self._theirs, window)
             ratios = {"nats": 1.0} if window >= 128 else {}
             yield Row(f"6, {window}", f"SDK producer, 3 nodes, {window} under way", "records/s", takes, ratios)
 
-    def _ours(self, window: int, seconds: float) -> Figures:
+    def ours(self, window: int, seconds: float) -> Figures:
+        """With so many records under way."""
         return {"rate": self._do(produce(self.producer, window, seconds))}
 
     def _theirs(self, window: int, seconds: float) -> Figures:
