@@ -254,6 +254,8 @@ def cut(draw: st.DrawFn) -> list[tuple[bytes, bool]]:
 @example([(append(1, b"of" + EARLY, b"early")[: -len(EARLY)], True), (EARLY, True), (append(3, b"x"), True)])
 @example([(LARGEST + HALF, True), (REWRITTEN, True), (b"Y\r\n\r\n", True)])
 @example([(b"PO", True), (b"ST" + append(1, b"x")[4:], True), (append(1, b"x")[2:], True)])
+@example([*[(append(1, b"xy"), True)] * 3, (append(1, b"xy") + append(2, b"z"), True)])
+@example([*[(append(1, b"xy"), True)] * 3, (append(1, b"xy")[:-1], True), (b"y", True)])
 def test_a_connection_that_knows_heads_serves_as_one_that_parses_all(reads: list[tuple[bytes, bool]]) -> None:
     learned = asyncio.run(served(reads, learns=True))
     assert learned == asyncio.run(served(reads, learns=False))
