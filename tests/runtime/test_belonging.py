@@ -16,7 +16,7 @@ from durable_streams_cluster.raft import (
     Remove,
 )
 from durable_streams_cluster.replica.bootstrap import Said
-from durable_streams_cluster.replica.members import Result
+from durable_streams_cluster.replica.members import Join, Result
 from durable_streams_cluster.runtime import belonging as module
 from durable_streams_cluster.runtime.introductions import Transfer, members_from_wire
 from durable_streams_cluster.runtime.peers import Identity
@@ -191,7 +191,26 @@ def test_a_node_of_no_cluster_says_so_and_who_it_is() -> None:
             await until(lambda: made.node.waits_for == "waits for n2 to begin the cluster")
             reply = await made.change(Remove(N3))
             assert reply.result == ChangeReply.NO_LEADER
-            assert reply.text == "this node is of no cluster yet: waits for n2 to begin the cluster"
+            assert reply.text == "this node is of no cluster yet; its /readyz says what it waits for"
+            waiting.cancel()
+            await asyncio.wait([waiting])
+        finally:
+            await made.node.stop()
+
+    run(play())
+
+
+def test_who_waits_to_join_does_not_pass_on_what_it_was_told() -> None:
+    """Two damaged nodes of three asked each other, and each answer held all before it: logs grew by the square."""
+
+    async def play() -> None:
+        made = Place(None, StoredIdentity(N1, 1))
+        made.contacts.answer = ChangeReply(result=ChangeReply.NO_LEADER, text="words of another")
+        await made.node.start()
+        try:
+            waiting = asyncio.create_task(made.node.be_born({}, ["127.0.0.1:1"]))
+            await until(lambda: "words of another" in made.node.waits_for)
+            assert "words of another" not in (await made.change(Join(Member(N2, 2, "127.0.0.1:1")))).text
             waiting.cancel()
             await asyncio.wait([waiting])
         finally:

@@ -294,7 +294,9 @@ class Belonging:
         """See ``peer_listener.Questions``; any node answers, and the leader sees to it."""
         own = self._stored.cluster
         if self._driver is None:
-            return ChangeReply(result=ChangeReply.NO_LEADER, text=f"this node is of no cluster yet: {self.waits_for}")
+            # Not with ``waits_for``, which quotes the last answer: two that ask each other would quote without end.
+            waits = "this node is of no cluster yet; its /readyz says what it waits for"
+            return ChangeReply(result=ChangeReply.NO_LEADER, text=waits)
         if cluster not in ("", own):
             other = f"this is cluster {own}, and not {cluster}. A node of that one joins on an empty --data-dir"
             return ChangeReply(result=ChangeReply.REFUSED, text=other)
