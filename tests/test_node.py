@@ -1,6 +1,7 @@
 """What a node makes of a directory that cannot be trusted, and what it says of itself."""
 
 import asyncio
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from durable_streams_cluster.clock import SystemClock
 from durable_streams_cluster.config import Addresses, Config
 from durable_streams_cluster.errors import CorruptData, StorageError
 from durable_streams_cluster.ids import NodeId
-from durable_streams_cluster.node import Node, _on_disk
+from durable_streams_cluster.node import Node, _on_disk, run_node
 from durable_streams_cluster.security import Security
 from durable_streams_cluster.storage import repair
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
@@ -65,6 +66,27 @@ def test_an_image_from_before_there_were_others_is_marked_once_it_has_met_them(t
         assert asyncio.run(_on_disk(told(tmp_path, **settings), OPEN))._former is not None
     with pytest.raises(CorruptData, match=r"^it has forgotten what it promised$"):
         repair.check(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("others", "step"), [(False, "put back a copy"), (True, "start this node again")], ids=["alone", "a member"]
+)
+def test_damage_that_is_met_while_it_runs_is_told_with_the_one_step_that_fits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, *, others: bool
+) -> None:
+    start = Node.start
+
+    async def meets_damage(node: Node, on_ready: Callable[[Addresses], None]) -> None:
+        await start(node, on_ready)
+        raise CorruptData("9.sst is damaged. Next step: put back a copy")
+
+    monkeypatch.setattr(Node, "start", meets_damage)
+    monkeypatch.setattr(Node, "knows_others", others)
+    config = told(tmp_path, **dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0"))
+    with pytest.raises(CorruptData, match=rf"^9\.sst is damaged\. Next step: {step}") as raised:
+        run(run_node(config, asyncio.Event(), lambda _: None))
+    assert str(raised.value).count("Next step: ") == 1
+    assert repair.is_marked(tmp_path) == others
 
 
 # --- Whether it is ready, as it says over gRPC.

@@ -86,6 +86,11 @@ class Forbidden(ClusterError):
 class StorageError(ClusterError):
     """The store failed; never retried (DESIGN: an fsync error is fatal, its outcome unknown)."""
 
+    @property
+    def finding(self) -> str:
+        """What was met, without the next step and a full stop: for whoever knows more, and has another step to tell."""
+        return str(self).partition(" Next step: ")[0].removesuffix(".")
+
 
 class DataDirLocked(StorageError):
     """Another process holds the data directory."""

@@ -44,6 +44,11 @@ log = logging.getLogger(__name__)
 
 GRACE_S = 1.0
 """Of calls over gRPC, at the end: for their answers to leave."""
+START_AGAIN = (
+    "Next step: start this node again, and the others give it everything; put no copy of a data directory back while "
+    "others of its cluster have gone on"
+)
+"""To a member that meets damage while it runs. What the store itself advises is for a node that is alone."""
 
 
 async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[Addresses], None]) -> None:
@@ -70,9 +75,11 @@ async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[
         starting = asyncio.create_task(node.start(on_ready), name="start")
         await node.until(stopping, starting)
     except CorruptData as damage:
-        if not config.in_memory:
-            await asyncio.to_thread(opening.note_damage, config, damage, others=node.knows_others)
-        raise
+        if config.in_memory:
+            raise
+        if await asyncio.to_thread(opening.note_damage, config, damage, others=node.knows_others) is None:
+            raise
+        raise CorruptData(f"{damage.finding}. {START_AGAIN}") from damage
     finally:
         if not await node.stop():
             raise DiskHangs("the disk does not answer, and the store is left open; what was acknowledged is stored")
@@ -85,11 +92,11 @@ async def _on_disk(config: Config, security: Security) -> "Node":
         former = await asyncio.to_thread(opening.note_damage, config, damage)
         if former is None:
             raise
-        log.critical("this node needs repair: %s", damage)
+        log.critical("this node needs repair: %s", damage.finding)
         await asyncio.to_thread(opening.check_repair, config, former, damage)
         fresh = StoredIdentity(former.node, SystemRandom().getrandbits(63) or 1)
         return Node(
-            config, security, fresh, IdentityFile(Path(config.data_dir)), None, opening.Former(former, str(damage))
+            config, security, fresh, IdentityFile(Path(config.data_dir)), None, opening.Former(former, damage.finding)
         )
     return Node(opened.config, security, opened.stored, opened.file, opened.kv)
 

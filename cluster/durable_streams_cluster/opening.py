@@ -117,7 +117,8 @@ def check_repair(config: Config, former: StoredIdentity, damage: CorruptData) ->
     if not former.others and not config.join and all(each.node == former.node for each in config.initial_cluster):
         raise CorruptData(
             f"the store in {config.data_dir} is used no more, and it says of no other member where that is. Next step: "
-            f"start this node with --join and the address of another one's peer listener. What is wrong: {damage}"
+            "start this node with --join and the address of another one's peer listener. "
+            f"What is wrong: {damage.finding}"
         )
 
 

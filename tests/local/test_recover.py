@@ -160,9 +160,11 @@ def nobody_invents_anything(servers: dict[str, Server]) -> None:
             assert "[-]cluster: asks to be taken in anew (" in said
             assert "for its store cannot be used: " in said
             assert "see durable-streams admin recover" in said
+            assert said.count("Next step: ") == 1, "what a node that is alone is to do would harm a member"
             process = servers[name].process
             assert process is not None
             assert "this node needs repair: " in process.errors
+            assert "put back a copy" not in process.errors
             assert f"asks {LOOPBACK}:{servers['n1'].ports['peer']}" in process.errors
         said = not_ready(servers["n1"])
         assert "led by nobody (a majority of n1, n2, n3 is needed). Next step: " in said

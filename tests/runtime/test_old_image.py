@@ -47,6 +47,5 @@ def test_whoever_is_told_that_its_directory_is_an_old_image_ends_as_with_a_damag
             (failure,) = made.driver.failures
             assert isinstance(failure, CorruptData)
             assert str(failure).startswith("n3 says: it forgot. It has forgotten what it promised, and is used no more")
-            assert "Next step: " in str(failure)
 
     run(play())

@@ -200,13 +200,8 @@ class Belonging:
         The process ends, and marks it as it does a damaged one; the next one asks to be taken in anew.
         """
         if self._driver is not None:
-            self._driver.fail(
-                CorruptData(
-                    f"{peer} says: {why}. It has forgotten what it promised, and is used no more. Next step: start "
-                    "this node again, and the others give it everything; put no copy of a data directory back while "
-                    "others of its cluster have gone on"
-                )
-            )
+            forgot = f"{peer} says: {why}. It has forgotten what it promised, and is used no more"
+            self._driver.fail(CorruptData(forgot))
 
     def _told_removed(self, peer: NodeId) -> None:
         """A member has applied the removal of this directory; this node's own log need not have come so far."""

@@ -60,8 +60,8 @@ def look(path: Path) -> Found:
         raise
     except (StorageError, OSError) as error:
         # What a node is to do about it comes behind.
-        met = str(error).partition(" Next step: ")[0]
-        raise StorageError(f"whether {path} is sound cannot be told: {met.removesuffix('.')}. {_TELL}") from error
+        met = error.finding if isinstance(error, StorageError) else error
+        raise StorageError(f"whether {path} is sound cannot be told: {met}. {_TELL}") from error
 
 
 def _look(path: Path) -> Found:
