@@ -72,13 +72,14 @@ def test_an_image_from_before_there_were_others_is_marked_once_it_has_met_them(t
     ("others", "step"), [(False, "put back a copy"), (True, "start this node again")], ids=["alone", "a member"]
 )
 def test_damage_that_is_met_while_it_runs_is_told_with_the_one_step_that_fits(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, *, others: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, step: str, *, others: bool
 ) -> None:
     start = Node.start
 
     async def meets_damage(node: Node, on_ready: Callable[[Addresses], None]) -> None:
         await start(node, on_ready)
-        raise CorruptData("9.sst is damaged. Next step: put back a copy")
+        assert node._serving is not None
+        node._serving.driver.fail(CorruptData("9.sst is damaged. Next step: put back a copy"))
 
     monkeypatch.setattr(Node, "start", meets_damage)
     monkeypatch.setattr(Node, "knows_others", others)
@@ -86,7 +87,10 @@ def test_damage_that_is_met_while_it_runs_is_told_with_the_one_step_that_fits(
     with pytest.raises(CorruptData, match=rf"^9\.sst is damaged\. Next step: {step}") as raised:
         run(run_node(config, asyncio.Event(), lambda _: None))
     assert str(raised.value).count("Next step: ") == 1
+    assert "9.sst is damaged" in caplog.text
+    assert "Next step" not in caplog.text, "the last line has it"
     assert repair.is_marked(tmp_path) == others
+    assert not others or (tmp_path / "needs-repair").read_text() == "9.sst is damaged\n"
 
 
 # --- Whether it is ready, as it says over gRPC.

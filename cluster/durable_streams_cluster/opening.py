@@ -107,7 +107,7 @@ def note_damage(config: Config, damage: CorruptData, *, others: bool = False) ->
     if former is None or not former.begun:
         return None
     if former.others or others:
-        repair.mark(place, str(damage))
+        repair.mark(place, damage.finding)
     return former if repair.is_marked(place) else None
 
 

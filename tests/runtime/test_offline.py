@@ -137,6 +137,7 @@ def test_damage_is_told_and_nothing_of_it_is_used(data: Path, does: Callable[[Pa
     does(data)
     found = look(data)
     assert says in found.damage
+    assert "Next step" not in found.damage, "that depends on what the other directories hold"
     assert found.held is None
     if "identity" not in says:
         assert found.node == N1

@@ -438,7 +438,10 @@ class Driver:
             wrapped = StorageError(f"{type(error).__name__}: {error}")
             self.failure = error if isinstance(error, StorageError) else wrapped
             self._ticking.stop()
-            log.critical("this node cannot go on: %s", self.failure, exc_info=error)
+            if isinstance(error, CorruptData):  # What to do depends on whether there are others: the last line says it.
+                log.critical("this node cannot go on: %s", error.finding)
+            else:
+                log.critical("this node cannot go on: %s", self.failure, exc_info=error)
             if self._idle is not None:
                 finish(self._idle)
             raise_in(self._led, self.failure)

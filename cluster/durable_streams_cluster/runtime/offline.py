@@ -79,7 +79,7 @@ def _look(path: Path) -> Found:
             quorum_loss.read_data(kv)
             return _told(found, stored, held)
     except CorruptData as error:
-        return _told(found, stored or _identity_anyway(path), damage=str(error))
+        return _told(found, stored or _identity_anyway(path), damage=error.finding)
 
 
 def _is_there(path: Path) -> bool:

@@ -221,7 +221,9 @@ def decode_hard_state(group: int, value: bytes) -> HardState:
     _, length, crc = _HARD_STATE.unpack_from(value)
     body = value[_HARD_STATE.size :]
     if len(body) != length or crc32(body) != crc:
-        raise CorruptData(f"the term and vote of group {group} do not match their checksum; restore this node")
+        raise CorruptData(
+            f"the term and vote of group {group} do not match their checksum. Next step: restore this node"
+        )
     try:
         return _hard_state.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -49,7 +49,7 @@ class RaftLogStore:
         value = self._kv.get(Family.LOG, keys.hard_state(self._group))
         if value is None:
             if self.last:
-                raise CorruptData(f"group {self._group} has a log but no term: restore this node")
+                raise CorruptData(f"group {self._group} has a log but no term. Next step: restore this node")
             return HardState()
         return codecs.decode_hard_state(self._group, value)
 
