@@ -82,9 +82,10 @@ lint: dev ## ruff: rules and format; and that generated code is what proto/ says
 	$(BIN)/ruff format --check .
 	$(BIN)/python proto/generate.py --check
 
-types: dev ## mypy, strict; also of programs that use the SDK
+types: dev ## mypy, strict; also of programs that use the SDK, and of benchmarks, most of which no test runs
 	$(BIN)/mypy
 	$(BIN)/mypy examples
+	$(BIN)/mypy benchmarks
 
 unit: dev ## scripts, properties, simulation, and the code's own rules (ARGS="-k raft --seeds 500")
 	$(PYTEST) -n 2 tests $(NOT_UNIT:%=--ignore=tests/%) $(ARGS)

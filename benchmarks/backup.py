@@ -15,7 +15,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchmarks.behind import KIND, PREFIX, STREAMS, Pace, figures, fill
+from benchmarks.behind import PREFIX, STREAMS, figures, fill, small_append
+from benchmarks.pace import KIND, Pace
 from tests.server import Server, resident_mb, running_server
 from tests.system.kill.wire import Connection
 
@@ -73,7 +74,7 @@ async def prepare(server: Server, mebibytes: int) -> None:
 
 async def measure(server: Server, place: Path, rate: float, limit: str | None) -> dict[str, float]:
     """The whole course; the figures by name."""
-    pace = Pace(server.ports["http"], rate)
+    pace = Pace(server.ports["http"], rate, small_append)
     found: dict[str, float] = {}
     async with pace.running():
         await asyncio.sleep(CALM_S)

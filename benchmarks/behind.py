@@ -2,8 +2,8 @@
 
 Three nodes with default settings. First all take appends of 100 bytes at the pace, and some large ones: that shows what
 is normal. Then one is killed, so many megabytes are appended without it, and it is started again. From then until it
-has everything, the longest time without an acknowledgement and the receiver's memory are measured. Prints a row a
-second, then a line of JSON; exit code 1 when a bound is broken.
+has everything, the pace, the longest time without an acknowledgement and the receiver's memory are measured. Prints a
+row a second, then a line of JSON; exit code 1 when a bound is broken.
 """
 
 import argparse
@@ -17,9 +17,9 @@ import time
 from pathlib import Path
 
 from benchmarks.pace import KIND, Pace
-from tests.server import resident_mb
+from tests.server import most_resident_mb, resident_mb
 from tests.system.chaos import members
-from tests.system.chaos.cluster import START_LIMIT, Cluster, Node
+from tests.system.chaos.cluster import Cluster, Node
 from tests.system.chaos.worlds import World
 from tests.system.kill.wire import Connection
 
@@ -30,7 +30,14 @@ WARM_MIB = 128
 WARM_S = 10.0
 STALL_S, ABOVE_MIB = 0.5, 256.0
 """The longest time without an acknowledged append, and a receiver's memory above what it had before."""
+KEPT_PACE = 0.95
+"""So much of the pace is to be acknowledged: a leader that never stalls may yet fall behind."""
 LOOK_S = 0.2
+
+
+def small_append(number: int) -> tuple[str, bytes]:
+    """Where an append of the pace goes, and what it is."""
+    return f"{PREFIX}small/{number % STREAMS}", b"x" * 100
 
 
 async def fill(port: int, mebibytes: int, name: str) -> None:
@@ -71,10 +78,10 @@ async def measure(folder: Path, mebibytes: int, rate: float) -> dict[str, float]
             connection = Connection("127.0.0.1", leader.ports["http"])
             await connection.request("PUT", f"{PREFIX}small/{number}", KIND)
             connection.close()
-        pace = Pace(leader.ports["http"], rate, lambda number: (f"{PREFIX}small/{number % STREAMS}", b"x" * 100))
+        pace = Pace(leader.ports["http"], rate, small_append)
         async with pace.running():
             await fill(leader.ports["http"], WARM_MIB, "warm")
-            pace.begin()
+            await pace.settle()
             await asyncio.sleep(WARM_S)
             found = {f"before_{name}": value for name, value in figures(pace).items()}
             found["normal_mib"] = resident(away)
@@ -89,13 +96,13 @@ async def measure(folder: Path, mebibytes: int, rate: float) -> dict[str, float]
 
 async def catch_up(cluster: Cluster, leader: Node, away: Node, pace: Pace) -> dict[str, float]:
     """Start it again and wait until it has everything."""
-    begun = time.monotonic()
-    pace.begin()
-    await asyncio.to_thread(away.start, START_LIMIT)
-    most, shown = 0.0, 0.0
+    await pace.settle()
+    begun, shown = time.monotonic(), 0.0
+    process = away.launch()
     while True:
         await asyncio.sleep(LOOK_S)
-        most = max(most, resident(away))
+        if not process.running:
+            raise RuntimeError(f"{away.name} ended: {process.errors[-2000:]}")
         reports = await lag(cluster, away)
         took = time.monotonic() - begun
         if took - shown >= 1:
@@ -104,7 +111,7 @@ async def catch_up(cluster: Cluster, leader: Node, away: Node, pace: Pace) -> di
             load = f"{pace.acked} appends, longest stall {pace.stalled_s * 1000:.0f} ms"
             print(f"{took:.0f} s: {reports or 'no leader'}; {memory}; {load}", flush=True)
         if reports == "has all":
-            return {"caught_up_s": took, "receiver_most_mib": most, **figures(pace)}
+            return {"caught_up_s": took, "receiver_most_mib": most_resident_mb(process.pid), **figures(pace)}
 
 
 async def lag(cluster: Cluster, away: Node) -> str:
@@ -127,6 +134,7 @@ def resident(node: Node) -> float:
 def figures(pace: Pace) -> dict[str, float]:
     taken = sorted(pace.taken_ms) or [0.0]
     return {
+        "per_s": pace.acked_per_s,
         "stall_ms": pace.stalled_s * 1000,
         "p50_ms": statistics.median(taken),
         "p99_ms": taken[len(taken) * 99 // 100],
@@ -147,6 +155,7 @@ def main() -> int:
     broken = [
         f"no append was acknowledged for {found['stall_ms']:.0f} ms" if found["stall_ms"] >= STALL_S * 1000 else "",
         f"{found['above_normal_mib']:.0f} MiB above normal" if found["above_normal_mib"] >= ABOVE_MIB else "",
+        f"only {found['per_s']:.0f} appends a second" if found["per_s"] < KEPT_PACE * options.rate else "",
         "another node leads now" if found["leader_changed"] else "",
     ]
     print("KEPT" if not any(broken) else f"BROKEN: {'; '.join(filter(None, broken))}")

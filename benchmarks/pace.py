@@ -11,6 +11,7 @@ from tests.server import LOOPBACK
 from tests.system.kill.wire import Connection
 
 CONNECTIONS = 64
+SETTLE_S = 300.0
 KIND = {"content-type": "application/octet-stream"}
 
 
@@ -39,9 +40,28 @@ class Pace:
 
     def begin(self) -> None:
         """What is measured counts from now on."""
-        self.last = time.monotonic()
+        self._begun = self.last = time.monotonic()
         self.stall_s = 0.0
         self.taken_ms: list[float] = []
+
+    async def settle(self) -> None:
+        """Wait until no append is overdue, and begin: what other load has held up is not to count for what comes.
+
+        Raises:
+            LoadError: the node does not keep the pace.
+
+        """
+        deadline = time.monotonic() + SETTLE_S
+        while not self._due.empty():
+            if time.monotonic() > deadline:
+                raise LoadError(f"{self._due.qsize()} appends are overdue after {SETTLE_S:.0f} s: lower --rate")
+            await asyncio.sleep(0.1)
+        self.begin()
+
+    @property
+    def acked_per_s(self) -> float:
+        """Since it was begun."""
+        return len(self.taken_ms) / (time.monotonic() - self._begun)
 
     @property
     def stalled_s(self) -> float:

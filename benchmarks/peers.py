@@ -10,14 +10,12 @@ import json
 import subprocess
 import sys
 import time
-from random import Random
 
 import uvloop
 
-from durable_streams_cluster.clock import SystemClock
 from durable_streams_cluster.ids import NodeId
 from durable_streams_cluster.observe.metrics import Metrics
-from durable_streams_cluster.runtime.peers import Backoff, Handlers, Identity, Kind, Peers
+from durable_streams_cluster.runtime.peers import Handlers, Identity, Kind, Peers
 from durable_streams_cluster.settings import Address
 from tests.server import free_ports
 
@@ -41,8 +39,6 @@ class End:
             {other: Address("127.0.0.1", other_port)},
             Handlers(self.on_payload, lambda _: None, self.on_connected),
             metrics=Metrics(),
-            clock=SystemClock(),
-            backoff=Backoff(Random(1)),
         )
 
     def on_connected(self, _: NodeId) -> None:

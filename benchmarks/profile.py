@@ -44,11 +44,11 @@ def top(stacks: Path, rows: int) -> str:
     whole: Counter[str] = Counter()
     alone: Counter[str] = Counter()
     for line in stacks.read_text().splitlines():
-        stack, _, count = line.rpartition(" ")
+        stack, _, samples = line.rpartition(" ")
         frames = [LINE.sub(")", frame) for frame in stack.split(";")]
-        alone[frames[-1]] += int(count)
+        alone[frames[-1]] += int(samples)
         for frame in set(frames):
-            whole[frame] += int(count)
+            whole[frame] += int(samples)
     total = max(1, alone.total())
     found = [f"{'whole':>7} {'alone':>7}  function"]
     for frame, count in whole.most_common(rows):

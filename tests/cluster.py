@@ -58,7 +58,12 @@ class LocalCluster(Server):
     def leader(self) -> str:
         """Who says that it leads. When all are ready none may, for a moment, on a machine that stood still."""
         leaders: list[str] = []
-        until(lambda: bool(leaders.extend(self._leaders()) or leaders), "nobody leads")
+
+        def found() -> bool:
+            leaders.extend(self._leaders())
+            return bool(leaders)
+
+        until(found, "nobody leads")
         return leaders[0]
 
     def _leaders(self) -> list[str]:

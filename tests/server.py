@@ -91,8 +91,17 @@ def until(holds: Callable[[], bool], what: str | Callable[[], str]) -> None:
 
 def resident_mb(pid: int | str = "self") -> float:
     """Memory of a process that is in RAM."""
+    return _status_mb(pid, "VmRSS")
+
+
+def most_resident_mb(pid: int) -> float:
+    """The most that that was since the process began, also between two looks."""
+    return _status_mb(pid, "VmHWM")
+
+
+def _status_mb(pid: int | str, field: str) -> float:
     status = Path(f"/proc/{pid}/status").read_text()
-    return int(status.split("VmRSS:")[1].split()[0]) / 1024
+    return int(status.split(f"{field}:")[1].split()[0]) / 1024
 
 
 def clean_environment() -> dict[str, str]:

@@ -43,7 +43,7 @@ class Child:
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         if not line:
-            raise RuntimeError(f"{self.process.args} ended with {self.process.wait(20)}")
+            raise RuntimeError(f"{self.process.args!r} ended with {self.process.wait(20)}")
         return json.loads(line)
 
     def ask(self) -> Any:

@@ -43,9 +43,8 @@ class Memory(threading.Thread):
         }
         self.now = fields["RssAnon"] * 1024 / MB
         self.resident = fields["VmRSS"] * 1024 / MB
-        self.kernel = (
-            int(re.search(r"^TCP:.* mem (\d+)$", Path("/proc/net/sockstat").read_text(), re.MULTILINE)[1]) * 4096 / MB
-        )
+        (pages,) = re.findall(r"^TCP:.* mem (\d+)$", Path("/proc/net/sockstat").read_text(), re.MULTILINE)
+        self.kernel = int(pages) * 4096 / MB
         self.peak = max(self.peak, self.now)
         self.kernel_peak = max(self.kernel_peak, self.kernel)
         if self.now > self.ceiling_mb:

@@ -29,7 +29,7 @@ class Node(Server):
         self.paused = False
         self.wanted = False
         """Whether it should run: it was started, and nothing here ended it since."""
-        self.module = ("durable_streams_client.cli",)
+        self.module: tuple[str, ...] = ("durable_streams_client.cli",)
         """What is run: a module, and words before ``serve``."""
         self.data = folder / "data"
 
