@@ -1,7 +1,7 @@
 """Bugs that are planted into a copy of the source, and must be found: what a harness is worth is what it catches.
 
 Those in ``node`` are attacked by power cuts of a real process (``tests.system.power``), those in ``cluster`` by the
-simulation (``tests.sim``); one that its seeds miss must be caught by a script: one of the tests in ``SCRIPTS``.
+simulation (``tests.sim``); one that they miss must be caught by a script: a test that plays one scenario.
 ``docs/planted-bugs.md`` has the table. Each ``*.patch`` begins with what is wrong and why it is dangerous. One that no
 longer applies is to be made anew from the code as it is now, with the same bug in it: see ``plant``.
 """
@@ -22,7 +22,8 @@ from tests.system.power.lives import attack
 HERE: Final = Path(__file__).parent
 NODE: Final = tuple(sorted(each.stem for each in (HERE / "node").glob("*.patch")))
 CLUSTER: Final = tuple(sorted(each.stem for each in (HERE / "cluster").glob("*.patch")))
-SCRIPTS: Final = (
+TABLE: Final = ROOT / "docs" / "planted-bugs.md"
+CLUSTER_SCRIPTS: Final[tuple[str, ...]] = (
     "tests/raft",
     "tests/replica",
     "tests/runtime/test_wakes.py",
@@ -30,6 +31,8 @@ SCRIPTS: Final = (
     "tests/runtime/test_replaced.py",
 )
 """Tests of what the cores do, scenario by scenario."""
+NODE_SCRIPTS: Final[tuple[str, ...]] = ("tests/storage/test_rocks_recovery.py",)
+"""Tests of what a store syncs, and when."""
 HANGS_S: Final = 60
 """A script of them that takes so long does not end."""
 
@@ -51,6 +54,12 @@ def patch(name: str) -> Path:
 def story(name: str) -> str:
     """What is wrong, in words."""
     return patch(name).read_text().partition("\ndiff --git")[0].strip()
+
+
+def table() -> dict[str, str]:
+    """The bugs of ``docs/planted-bugs.md``, each with the script that is said to catch it; empty: it names none."""
+    rows = re.findall(r"^\| `(\w+)` \|.*?(?:`(tests/\S+::\S+)`)? \|$", TABLE.read_text(), re.MULTILINE)
+    return dict(rows)
 
 
 def plant(name: str, into: Path) -> Path:
@@ -82,10 +91,10 @@ def catch(name: str, folder: Path, seed: str, limit: int, say: Callable[[str], N
     """
     sources = plant(name, folder / "source")
     if name in NODE:
-        found = _cut(name, sources, seed, limit, say)
+        found, tests = _cut(name, sources, seed, limit, say), NODE_SCRIPTS
     else:
-        found = _simulate(sources, int(seed, 16), limit, cores) if limit else Catch(0, "")
-        found = found if found.what else _scripts(sources)
+        found, tests = _simulate(sources, int(seed, 16), limit, cores) if limit else Catch(0, ""), CLUSTER_SCRIPTS
+    found = found if found.what else scripts(sources, *tests)
     shutil.rmtree(folder)
     return dataclasses.replace(found, what=found.what.replace(str(folder), ""))
 
@@ -117,10 +126,10 @@ def _simulate(sources: Path, first: int, limit: int, cores: int) -> Catch:
     return Catch(int(tried.group(1)) if tried else limit, wrong.group(1) if wrong else "")
 
 
-def _scripts(sources: Path) -> Catch:
-    """The scripts that fail, or the one that does not end."""
+def scripts(sources: Path, *tests: str) -> Catch:
+    """Those of ``tests`` (as pytest names them) that fail on what was planted, or the one that does not end."""
     hangs = ["-o", f"faulthandler_timeout={HANGS_S}", "-o", "faulthandler_exit_on_timeout=true"]
-    done = _run(sources, "pytest", "-v", "--tb=no", "-p", "no:cacheprovider", *hangs, *SCRIPTS)
+    done = _run(sources, "pytest", "-v", "--tb=no", "-p", "no:cacheprovider", *hangs, *tests)
     failed = re.findall(r"^(?:FAILED|ERROR) (tests/.*?)(?: - .*)?$", done.stdout, re.MULTILINE)
     if failed:
         more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""

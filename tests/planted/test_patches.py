@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.planted import CLUSTER, NODE, plant, story
+from tests.planted import CLUSTER, NODE, plant, story, table
 from tests.server import ROOT
 
 
@@ -20,3 +20,7 @@ def test_it_applies_and_compiles(tmp_path: Path, name: str) -> None:
     assert changed
     assert compileall.compile_dir(str(sources / "cluster"), quiet=1)
     assert len(story(name)) > 80
+
+
+def test_the_table_has_every_bug_and_no_other() -> None:
+    assert sorted(table()) == sorted([*NODE, *CLUSTER])

@@ -213,6 +213,21 @@ def test_two_processes_of_one_name_begin_no_two_clusters() -> None:
     assert not (one.begun and three.begun)
 
 
+def test_nobody_begins_while_another_one_has_another_record() -> None:
+    """Two processes run as n2, and n1 and n3 each know one. If they began, each pair would be a majority."""
+    one, three = Node(N1, 1), Node(N3, 3)
+    two, twin = Node(N2, 2), Node(N2, 22)
+    hears = {one: (two, three), two: (one, three), three: (one, twin), twin: (one, three)}
+    for _ in range(3):
+        said = {node: node.said for node in hears}
+        for node, others in hears.items():
+            for other in others:
+                node.bootstrap.hear(said[other])
+            node.go_on()
+    assert one.record == two.record != three.record == twin.record
+    assert not any(node.begun for node in hears)
+
+
 def test_of_two_clusters_that_speak_of_it_each_is_asked() -> None:
     late = Node(N3, 30)
     there = [Member(node, number, INITIAL[node]) for number, node in enumerate((N1, N2, N3), 1)]

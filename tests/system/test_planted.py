@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.planted import catch
+from tests.planted import catch, plant, scripts, table
 from tests.sim.__main__ import from_commit
 
 SOON = (
@@ -38,4 +38,10 @@ def test_a_planted_bug_is_caught(tmp_path: Path, bug: str, limit: int, capsys: p
     caught = catch(bug, tmp_path / bug, seed, limit)
     with capsys.disabled():
         print(f"\n{bug}: seed {seed}, round or seed {caught.rounds}: {caught.what[:300]}")
-    assert caught.what, f"seed {seed}: not caught in {limit}"
+    assert caught.rounds, f"seed {seed}: not caught in {limit}"
+
+
+@pytest.mark.parametrize("bug", [bug for bug, script in table().items() if script])
+def test_the_script_that_the_table_names_catches_it(tmp_path: Path, bug: str) -> None:
+    """Seeds show these late or never, so nothing else would tell when a change of the code makes their script blind."""
+    assert scripts(plant(bug, tmp_path / "source"), table()[bug]).what
