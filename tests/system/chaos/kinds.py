@@ -29,6 +29,8 @@ class Kind:
     """Of the streams."""
     bulk_bytes: int = 0
     """What is there beside the streams that are written to: it makes snapshots long."""
+    producers: int = 16
+    """Each has one append in flight, so the rate is their number over the time that an append takes."""
     kept: bool = False
     """A node that ends by itself is started again (``keeper``)."""
     calm: bool = False
@@ -62,7 +64,7 @@ KINDS: Final[Mapping[str, Kind]] = {
     "wipe": Kind({churn.wipe: 1}, 10.0, Changing, bulk_bytes=8 << 20),
     "flip": Kind({damage.flip: 1}, 5.0, damage.Damaging, bulk_bytes=8 << 20, kept=True),
     "snapshot-kill": Kind({transfers.break_off: 1}, 10.0, Changing, bulk_bytes=24 << 20),
-    "grow": Kind({churn.tour: 1}, 5.0, Growing, bulk_bytes=2 << 20),
+    "grow": Kind({churn.tour: 1}, 5.0, Growing, bulk_bytes=2 << 20, producers=96),
     "rolling": Kind({churn.replace_in_its_place: 1, churn.replace_by_another: 1}, 5.0, Changing, bulk_bytes=2 << 20),
 }
 ALL: Final = (

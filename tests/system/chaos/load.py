@@ -1,4 +1,4 @@
-"""The clients of one run: 16 producers, 4 plain writers, live readers and lookers at every node."""
+"""The clients of one run: producers, plain writers, live readers and lookers at every node."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -10,7 +10,7 @@ from tests.system.chaos.pulse import Pulse
 from tests.system.chaos.readers import Live, LongPoll, Looker, Sse
 from tests.system.chaos.writers import AGAIN_S, KIND, PREFIX, Balancer, Plain, Producer
 
-PRODUCERS, PLAINS = 16, 4
+PLAINS = 4
 STREAMS = 2
 BULK, BULK_LINE_BYTES = "chaos/bulk", 100_000
 FINISH_LIMIT = 60.0
@@ -20,7 +20,7 @@ FINISH_LIMIT = 60.0
 class Load:
     """Begins, goes on until it is told to finish, and finds out what became of everything."""
 
-    def __init__(self, nodes: Sequence[Node], pulse: Pulse, seed: str) -> None:
+    def __init__(self, nodes: Sequence[Node], pulse: Pulse, seed: str, producers: int) -> None:
         """``nodes``: all places, also those where no node is yet or any more."""
         self.pulse = pulse
         self.wrong: list[str] = []
@@ -31,7 +31,7 @@ class Load:
         count = len(nodes)
         self._balancer = Balancer(nodes)
         shared = self._balancer, pulse
-        self._writers = [Producer(f"p{each}", each % count, self.paths, seed, shared) for each in range(PRODUCERS)]
+        self._writers = [Producer(f"p{each}", each % count, self.paths, seed, shared) for each in range(producers)]
         self._writers += [Plain(f"w{each}", each % count, self.paths, seed, shared) for each in range(PLAINS)]
         self._live: list[Live] = []
         for home in range(count):

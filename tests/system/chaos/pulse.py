@@ -26,6 +26,8 @@ class Injection:
     """Acknowledged appends a second before it."""
     since: float
     """From when pauses count: after a power cut, that is when the power is back."""
+    rate_meanwhile: float = 0.0
+    """Acknowledged appends a second from the fault until all is calm again, pauses included."""
     writable_ms: float | None = None
     """From then until the first acknowledgement of an append that was sent later."""
     gap_ms: float = 0.0
@@ -58,7 +60,7 @@ class Pulse:
         self.injections: list[Injection] = []
         self._began = time.monotonic()
         self._last = self._since = 0.0
-        self._acked_before = 0
+        self._acked_before = self._acked_at_fault = 0
         self._gap = self._slowest = 0.0
         self._watched: Injection | None = None
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
@@ -95,6 +97,7 @@ class Pulse:
         wall = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds")
         self._watched = Injection(kind, tuple(targets), now, wall, self.in_flight, self.rate, now)
         self.injections.append(self._watched)
+        self._acked_at_fault = self.acked
         self._gap = self._slowest = 0.0
         self._last = now
         self._writable = asyncio.get_running_loop().create_future()
@@ -132,6 +135,7 @@ class Pulse:
             # A pause that lasts counts, whether it has ended or not.
             self._watched.gap_ms = max(self._gap, now - self._last) * 1000
             self._watched.slowest_ms = self._slowest * 1000
+            self._watched.rate_meanwhile = (self.acked - self._acked_at_fault) / (now - self._watched.at)
             self._watched = None
 
     @property

@@ -101,7 +101,7 @@ async def run(
     try:
         world.make()
         await cluster.start()
-        scene.load = load = Load([*world.nodes, *world.spares], pulse, seed)
+        scene.load = load = Load([*world.nodes, *world.spares], pulse, seed, kind.producers)
         watching = asyncio.create_task(cluster.watch(stopped))
         if kind.kept:
             scene.keeper = Keeper(cluster)
@@ -156,8 +156,9 @@ async def _inject(kind: Kind, scene: Scene, load: Load, seconds: float, times: i
         last = scene.pulse.injections[-1]
         say(
             f"{count}: {last.kind} ({', '.join(last.targets)}){' ' + last.note if last.note else ''}: "
-            f"{last.rate:.0f}/s, {last.in_flight} in flight; next append after {last.writable_ms or 0:.0f} ms, longest "
-            f"pause {last.pause_ms:.0f} ms, slowest append {last.slowest_ms:.0f} ms, {last.changes} changes of leader"
+            f"{last.rate:.0f}/s before, {last.rate_meanwhile:.0f}/s meanwhile, {last.in_flight} in flight; "
+            f"next append after {last.writable_ms or 0:.0f} ms, longest pause {last.pause_ms:.0f} ms, "
+            f"slowest append {last.slowest_ms:.0f} ms, {last.changes} changes of leader"
         )
 
 
