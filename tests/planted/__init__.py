@@ -1,7 +1,7 @@
 """Bugs that are planted into a copy of the source, and must be found: what a harness is worth is what it catches.
 
 Those in ``node`` are attacked by power cuts of a real process (``tests.system.power``), those in ``cluster`` by the
-simulation (``tests.sim``); one that they miss must be caught by a script: a test that plays one scenario.
+simulation (``tests.sim``); what neither shows must be caught by a script: a test that plays one scenario.
 ``docs/planted-bugs.md`` has the table. Each ``*.patch`` begins with what is wrong and why it is dangerous. One that no
 longer applies is to be made anew from the code as it is now, with the same bug in it: see ``plant``.
 """
