@@ -79,6 +79,8 @@ class Node:
         self.told_old: list[tuple[NodeId, str]] = []
         self.told_removed: list[NodeId] = []
         self.pauses: list[float] = []
+        self.pauses_end = True
+        """False: one that begins lasts for ever."""
         self.metrics = Metrics()
         self._changed = asyncio.Event()
         handlers = Handlers(
@@ -158,6 +160,8 @@ class Node:
     async def _pause(self, seconds: float) -> None:
         self.pauses.append(seconds)
         self._changed.set()
+        if not self.pauses_end:
+            await asyncio.Event().wait()
         # Long enough that attempts do not fill the machine; that it is short changes nothing but the tests' duration.
         await asyncio.sleep(seconds / 50)
 

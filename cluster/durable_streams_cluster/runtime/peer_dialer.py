@@ -87,6 +87,8 @@ class Dialer:
         self._said: set[str] = set()
         self._since_ms = 0
         self._refused = False
+        self._unreached = False
+        """Nobody took the connection of the last attempt."""
         self._attempts = 0
 
     @property
@@ -116,6 +118,16 @@ class Dialer:
         self._attempts = 0
         self._said.clear()
         if self._tasks:
+            self.start()
+
+    def hurry(self) -> None:
+        """The peer was heard from: if it could not be reached, dial now, and not when the back-off is over.
+
+        A node that is back may lead in the next moment, and commits nothing while its followers cannot answer. One that
+        is reached and hangs up is not dialed sooner: two such would hurry each other without end.
+        """
+        if self._unreached and self._tasks:
+            self._unreached = False
             self.start()
 
     async def stop(self) -> None:
@@ -165,7 +177,9 @@ class Dialer:
             made = partial(_Stream, shared.limits, self._flush)
             stream = await dial(self._address, timeout_s, made, shared.certificates)
         except (OSError, UnicodeError) as error:
+            self._unreached = True
             return f"cannot be reached: {str(error) or 'no connection in time'}"
+        self._unreached = False
         try:
             stream.write([frame(HELLO, said((*introduce(shared.identity, self.peer), (LANE, self.lane.value))))])
             either: set[asyncio.Future[Any]] = {stream.greeted, stream.ended}

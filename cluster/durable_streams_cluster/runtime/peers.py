@@ -217,8 +217,12 @@ class Peers:
 
     def found(self, peer: Identity) -> None:
         """A peer that is believed says where it listens: one that was not heard of gets its answers, too."""
+        if self._stopped:
+            return
         address = parse_address(peer.address)
-        if self._stopped or self._addresses.get(peer.node) == address:
+        if self._addresses.get(peer.node) == address:
+            for lane in Lane:
+                self._dialers[peer.node, lane].hurry()
             return
         if peer.node in self._addresses:
             self.readdress(peer.node, address)
