@@ -97,9 +97,9 @@ async def measure(folder: Path, count: int) -> tuple[Sequence[Row], Row]:
         nodes = len(world.nodes)
         clients = [
             asyncio.create_task(
-                pipelined.send(node.ports["http"], appends(count // nodes), CONNECTIONS // nodes, progress)
+                pipelined.send(node.ports["http"], appends((count + place) // nodes), CONNECTIONS // nodes, progress)
             )
-            for node in world.nodes
+            for place, node in enumerate(world.nodes)
         ]
         pending: set[asyncio.Task[None]] = set(clients)
         while pending:
