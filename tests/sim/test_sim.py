@@ -18,7 +18,7 @@ from tests.kv import has
 from tests.sim import runs
 from tests.sim.disk import NodeDisk, SimDisk
 from tests.sim.loop import VirtualLoop, context_of
-from tests.sim.world import LEAST_ACKED, LEAST_FAULTS, World, run
+from tests.sim.world import LEAST_ACKED, LEAST_FAULTS, World, run, simulated
 
 
 def test_the_same_seed_is_the_same_run_in_another_process() -> None:
@@ -43,6 +43,15 @@ def test_a_seed_has_no_violation(number: int) -> None:
     assert result.wrong == [], f"python -m tests.sim --seed {number}"
     assert result.acked >= LEAST_ACKED
     assert result.faults >= LEAST_FAULTS
+
+
+def test_the_slowest_world_has_the_time_for_its_writes() -> None:
+    """Entry by entry over the slowest links: this one came to 485, with the cluster as fast as its links let it be."""
+    with simulated() as loop:
+        world = World(7352, loop)
+        assert world.trickles, "the seed draws another world now: look for one like this"
+        assert world.network.weather.spread_s == 0.06
+    assert run(7352).wrong == []
 
 
 def test_a_seed_leaves_no_world_behind(caplog: pytest.LogCaptureFixture) -> None:

@@ -37,6 +37,9 @@ from tests.sim.workshop import Workshop
 
 LEAST_ACKED, LEAST_FAULTS = 500, 5
 SAFETY_S, AT_MOST_S = 8.0, 60.0
+TRICKLED_S = 180.0
+"""In place of ``AT_MOST_S``, to come to ``LEAST_ACKED`` entry by entry: with 64 ms there and back, 15 entries are
+committed in a second, and fewer than half are writes whose client still waits."""
 SETTLED_S = 60.0
 """After everything was healed, each node is a voter within so long."""
 PACE = 50.0
@@ -235,7 +238,7 @@ class World:
         await self._settled()
         await self._writable()
         self.goes_on.set()
-        await self._until(lambda: self.acked >= LEAST_ACKED, 1.0, AT_MOST_S)
+        await self._until(lambda: self.acked >= LEAST_ACKED, 1.0, TRICKLED_S if self.trickles else AT_MOST_S)
         self.resting = True
         await asyncio.wait(running[: len(self.clients)], timeout=30)
         self._look_at(running)
@@ -419,10 +422,10 @@ def run(seed: int, *, traces: bool = False) -> Result:
         except AssertionError as error:
             world.wrong.append(f"{type(error).__name__}: {error}")
         world.wrong += [f"{type(error).__name__}: {error}" for error in loop.failures]
-        if not world.wrong and (world.acked < LEAST_ACKED or world.faults.count < LEAST_FAULTS):
-            world.wrong.append(f"it came to {world.acked} acknowledged writes and {world.faults.count} faults only")
         if not world.wrong:
             world.wrong += check(world.history.ops, Bounds(early=0.03 + world.drift))
+        if not world.wrong and (world.acked < LEAST_ACKED or world.faults.count < LEAST_FAULTS):
+            world.wrong.append(f"it came to {world.acked} acknowledged writes and {world.faults.count} faults only")
     digest = crc32(dump(world.history.ops), world.network.digest)
     for what, count in world.network.counts.items():
         world.marks[f"message {what}"] += count
