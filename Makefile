@@ -70,7 +70,7 @@ notes: dev node ## examples/notes: people and an agent write one text, on http:/
 	@$(BIN)/python -m tests.npm examples/notes
 	@exec $(BIN)/python examples notes
 
-test: preflight room dev lint types unit sim conformance clients packaging-quick ## everything a change must pass; no root, 10 minutes
+test: preflight room dev lint types unit sim conformance clients packaging-quick ## everything a change must pass; no root, a quarter of an hour on two cores
 
 test-system: room dev node system-packages chart-tools ## real processes, faults, browser, chart, load: what takes minutes or Debian packages
 	$(PYTEST) -n 2 tests/helm
