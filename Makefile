@@ -26,7 +26,7 @@ SYSTEM = chromium=chromium wrk=wrk cc=gcc cc=libc6-dev faketime=faketime \
 PEERS ?=
 BENCH = wrk=wrk strace=strace
 PEER_PROGRAMS = redis-server=redis-server redis-benchmark=redis-tools etcd=etcd-server nats-server=nats-server
-# Which faults make chaos injects: python -m tests.system.chaos --help names them.
+# Which faults make chaos injects: python -m tests.robustness.chaos --help names them.
 KIND ?= all
 # The image that make image builds, and whether it is pushed (yes).
 IMAGE ?= durable-streams:$(shell sed -n 's/^version = "\(.*\)"$$/\1/p' pyproject.toml)
@@ -59,15 +59,15 @@ cluster: $(VENV)/.serve ## three nodes on ./data in this terminal (ARGS="--nodes
 	@exec $(BIN)/durable-streams cluster up --data-dir ./data $(ARGS)
 
 chat: dev node ## examples/ai-chat: pages with chats that survive a refresh, on http://127.0.0.1:8000 (PORT=...)
-	@$(BIN)/python -m tests.npm examples/ai-chat
+	@$(BIN)/python -m tests.support.npm examples/ai-chat
 	@exec $(BIN)/python examples ai-chat
 
 presence: dev node ## examples/presence: who works on what, people and agents, on http://127.0.0.1:8000 (PORT=...)
-	@$(BIN)/python -m tests.npm examples/presence
+	@$(BIN)/python -m tests.support.npm examples/presence
 	@exec $(BIN)/python examples presence
 
 notes: dev node ## examples/notes: people and an agent write one text, on http://127.0.0.1:8000 (PORT=...)
-	@$(BIN)/python -m tests.npm examples/notes
+	@$(BIN)/python -m tests.support.npm examples/notes
 	@exec $(BIN)/python examples notes
 
 test: preflight room dev lint types unit sim conformance clients packaging-quick ## everything a change must pass; no root, a quarter of an hour on two cores
@@ -91,22 +91,22 @@ unit: dev ## scripts, properties, simulation, and the code's own rules (ARGS="-k
 	$(PYTEST) -n 2 tests $(NOT_UNIT:%=--ignore=tests/%) $(ARGS)
 
 sim: dev ## clusters of production nodes under simulated faults (SEEDS=10000 FROM=0, ARGS="--seed 7")
-	$(BIN)/python -m tests.sim --seeds $(SEEDS) --from $(FROM) $(ARGS)
+	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --from $(FROM) $(ARGS)
 
 planted: dev ## bugs put into copies of the source, and how soon each is caught: docs/planted-bugs.md (ARGS="BUG ...")
-	$(BIN)/python -m tests.planted $(ARGS)
+	$(BIN)/python -m tests.mutation $(ARGS)
 
 fuzz: $(VENV)/.fuzz ## bytes nobody would send, to all that reads bytes (MINUTES=60 or INPUTS=10000000, ARGS="wire json")
 	$(BIN)/python -W error -m tests.fuzz $(if $(INPUTS),--inputs $(INPUTS),--minutes $(MINUTES)) $(ARGS)
 
 chaos: dev ## faults in a cluster of real processes under load, and a verdict (KIND=kill,pause,term MINUTES=5, no root)
-	$(BIN)/python -m tests.system.chaos --kind $(KIND) --minutes $(MINUTES) $(ARGS)
+	$(BIN)/python -m tests.robustness.chaos --kind $(KIND) --minutes $(MINUTES) $(ARGS)
 
 conformance: dev node ## the official server suite against our server
 	$(PYTEST) tests/conformance $(ARGS)
 
 clients: dev node ## the official Python and JavaScript clients against our server, and our SDK against the official one
-	$(PYTEST) tests/clients $(ARGS)
+	$(PYTEST) tests/interop $(ARGS)
 
 packaging-quick: dev
 	$(PYTEST) tests/packaging
@@ -125,21 +125,21 @@ profile: dev ## where the processor's time goes at a leader and a follower under
 	$(BIN)/python -m benchmarks.profile $(ARGS)
 
 soak: dev node ## 10 GB through the npm client under retention, 11 minutes: disk, memory, latency over time (ARGS=--help)
-	$(BIN)/python -m benchmarks.soak $(ARGS)
+	$(BIN)/python -m benchmarks.scenarios.soak $(ARGS)
 
 growth: dev ## a million streams, 11,000 readers, an hour, lossy links, 20 GB: two hours (ARGS="--rows 1 2 --share 0.1")
 	@sh tests/preflight.sh --debian $(BENCH)
 	@$(BIN)/python -c 'import matplotlib' 2>/dev/null || $(PIP) install --group bench
-	$(BIN)/python -m benchmarks.growth $(ARGS)
+	$(BIN)/python -m benchmarks.scale $(ARGS)
 
 behind: dev ## a node that missed 2 GB catches up beside 1,000 appends/s: stalls, memory (ARGS="--megabytes 100")
-	$(BIN)/python -m benchmarks.behind $(ARGS)
+	$(BIN)/python -m benchmarks.scenarios.follower_catch_up $(ARGS)
 
 backup: dev ## a node with 20 GB gives a backup beside 1,000 appends/s: p99, memory (ARGS="--megabytes 500")
-	$(BIN)/python -m benchmarks.backup $(ARGS)
+	$(BIN)/python -m benchmarks.scenarios.backup $(ARGS)
 
 long: dev ## 10 million appends to three nodes: logs and disks over time, then restarts (ARGS="--appends 500000")
-	$(BIN)/python -m benchmarks.long $(ARGS)
+	$(BIN)/python -m benchmarks.scenarios.endurance $(ARGS)
 
 chart: chart-tools ## the chart, rendered by Helm 4 and 3, against the schemas of Kubernetes (ARGS=--rewrite accepts what is new)
 	$(PYTEST) tests/helm $(ARGS)

@@ -2,7 +2,7 @@
 
 import sys
 
-from benchmarks.run import main
+from benchmarks.suite.run import main
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -18,11 +18,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from benchmarks import latency
-from benchmarks.load import ROOT
-from benchmarks.three import STREAM, At, Producing, leader_of
-from benchmarks.wrk import wrk
-from tests.cluster import LocalCluster, running_cluster
+from benchmarks.loadgen import latency
+from benchmarks.loadgen.workloads import ROOT
+from benchmarks.loadgen.wrk import wrk
+from benchmarks.suite.three_nodes import STREAM, At, Producing, leader_of
+from tests.support.cluster_process import LocalCluster, running_cluster
 
 CACHE = ROOT / ".cache" / "profile"
 TICKS = os.sysconf("SC_CLK_TCK")

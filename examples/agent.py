@@ -12,7 +12,7 @@ import uvicorn
 from fastapi import FastAPI, Request, Response
 
 from durable_streams_client import Client
-from durable_streams_client.webhooks import RejectedWebhook, WebhookReceiver
+from durable_streams_client.subscriptions.webhooks import RejectedWebhook, WebhookReceiver
 
 app = FastAPI()
 

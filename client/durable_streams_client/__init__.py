@@ -4,14 +4,14 @@ The base install holds this package and needs grpcio and protobuf only; the node
 is named here is public, and so are ``errors``, ``sync``, ``tokens`` and, for users' tests, ``testing``; no more is.
 """
 
-from durable_streams_client._batching import ProducerLimits
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError
-from durable_streams_client.follower import FileOffsetStore, Follower, OffsetStore
-from durable_streams_client.producer import Producer
-from durable_streams_client.stream import Stream
-from durable_streams_client.subscription import Claim, Subscription, SubscriptionInfo
-from durable_streams_client.tls import Tls
+from durable_streams_client.streams.consumer import FileOffsetStore, Follower, OffsetStore
+from durable_streams_client.streams.producer import Producer, ProducerLimits
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.subscriptions.subscription import Claim, Subscription, SubscriptionInfo
+from durable_streams_client.subscriptions.worker import Work, Worker
+from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
     NOW,
     START,
@@ -22,7 +22,6 @@ from durable_streams_client.types import (
     Offset,
     Page,
 )
-from durable_streams_client.worker import Work, Worker
 
 __all__ = [
     "NOW",

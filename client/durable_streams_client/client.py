@@ -7,17 +7,17 @@ from collections.abc import AsyncIterator, Sequence
 from types import TracebackType
 from typing import Self
 
-from durable_streams_client import _encoding
-from durable_streams_client._arguments import DEFAULT_TARGET
-from durable_streams_client._control import answer
-from durable_streams_client._http import RequestHeaders
+from durable_streams_client._internal import encoding
+from durable_streams_client.cli.argtypes import DEFAULT_TARGET
 from durable_streams_client.errors import ClientClosedError
-from durable_streams_client.stream import Stream
-from durable_streams_client.subscription import Subscription, SubscriptionInfo, info_of
-from durable_streams_client.tls import Tls
-from durable_streams_client.transport import Transport
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.subscriptions.subscription import Subscription, SubscriptionInfo, info_of
+from durable_streams_client.subscriptions.worker import Worker
+from durable_streams_client.transport.base import Transport
+from durable_streams_client.transport.control import answer
+from durable_streams_client.transport.http.codec import RequestHeaders
+from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import ControlRequest, ListedStream, Token
-from durable_streams_client.worker import Worker
 
 LIST_PAGE = 1000
 ELSEWHERE = (
@@ -69,7 +69,7 @@ class Client:
 
         """
         if isinstance(token, str):
-            _encoding.token(token)
+            encoding.token(token)
         self.timeout_s = timeout_s
         self._target = [target] if isinstance(target, str) else list(target)
         self._transport: Transport = _transport(self._target, token, headers, tls)
@@ -179,13 +179,13 @@ def _transport(
     if not urls:
         if headers is not None:
             raise ValueError("headers are of HTTP: over gRPC there are token and tls")
-        over_grpc = importlib.import_module("durable_streams_client.grpc_transport")
+        over_grpc = importlib.import_module("durable_streams_client.transport.grpc.transport")
         transport: Transport = over_grpc.GrpcTransport(found, token, tls)
         return transport
     if len(found) > 1:
         raise ValueError("a URL is the only target")
     try:
-        over_http = importlib.import_module("durable_streams_client.http_transport")
+        over_http = importlib.import_module("durable_streams_client.transport.http.transport")
     except ModuleNotFoundError as error:
         if error.name != "httpx":
             raise

@@ -18,12 +18,12 @@ builds every object; ``cli`` reads argv and environment. ``embedded`` is a node 
 import importlib
 from typing import TYPE_CHECKING
 
+from durable_streams_cluster.common.version import __version__
+
 if TYPE_CHECKING:
-    from durable_streams_cluster.embedded import EmbeddedNode
+    from durable_streams_cluster.server.embedded import EmbeddedNode
 
 __all__ = ["EmbeddedNode", "__version__"]
-
-__version__ = "0.1.0"
 
 
 def __getattr__(name: str) -> object:
@@ -31,7 +31,7 @@ def __getattr__(name: str) -> object:
     if name != "EmbeddedNode":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
-        return importlib.import_module("durable_streams_cluster.embedded").EmbeddedNode
+        return importlib.import_module("durable_streams_cluster.server.embedded").EmbeddedNode
     except ModuleNotFoundError as error:
         package = (error.name or "").partition(".")[0]
         if package.startswith("durable_streams"):

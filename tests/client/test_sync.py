@@ -14,7 +14,7 @@ import pytest
 from durable_streams_client import ProducerLimits
 from durable_streams_client import errors as e
 from durable_streams_client.sync import Client, _next
-from tests.server import LOOPBACK, Server, running_server
+from tests.support.server_process import LOOPBACK, Server, running_server
 
 
 @pytest.fixture(scope="module")

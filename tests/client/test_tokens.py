@@ -1,65 +1,67 @@
-"""Over gRPC, a token that is missing, not believed, or allows too little. (Over HTTP: ``test_http``.)"""
+"""Tokens that a backend makes, and what a cluster makes of them."""
 
-import asyncio
-from collections.abc import Awaitable, Callable
+import time
+from pathlib import Path
 from typing import Any
 
-import grpc
 import pytest
 
-from durable_streams_client import Client
-from durable_streams_client import errors as e
-from durable_streams_proto.v1.streams_pb2_grpc import StreamsServicer, add_StreamsServicer_to_server
+from durable_streams_client import tokens
+from durable_streams_client.cli import main
+from durable_streams_cluster.auth.jwt_verifier import Believed, Rejected, issuer_of, verify
+from durable_streams_cluster.auth.policy import OWN_ISSUER, parse
+
+KEY = "k" * 32
+POLICY = f'[signing]\nkeys = ["{KEY}"]\n'
 
 
-class Doorkeeper(StreamsServicer):
-    """Lets nobody in."""
-
-    def __init__(self, code: grpc.StatusCode) -> None:
-        self.code = code
-        self.tokens: set[Any] = set()
-
-    async def _refuse(self, request: object, context: grpc.aio.ServicerContext[Any, Any]) -> None:
-        self.tokens.add(dict(context.invocation_metadata() or ()).get("authorization"))
-        await context.abort(self.code, "this token is not known")
-
-    Head = List = Read = Follow = Write = Nodes = _refuse  # type: ignore[assignment]
+def judged(token: str, in_s: float = 0.0) -> Believed:
+    assert issuer_of(token) == OWN_ISSUER
+    return verify(token, parse(POLICY).issuers[OWN_ISSUER], (), int(1000 * (time.time() + in_s)))
 
 
-CALLS: dict[str, Callable[[Client], Awaitable[object]]] = {
-    "create": lambda client: client.stream("s").create(),
-    "append": lambda client: client.stream("s", content_type="text/plain").append("x"),
-    "delete": lambda client: client.stream("s").delete(),
-    "head": lambda client: client.stream("s").head(),
-    "read": lambda client: client.stream("s").read(),
-    "follow": lambda client: anext(client.stream("s").follow()),
-    "list": lambda client: anext(client.list()),
-}
+def test_what_it_allows_and_for_how_long() -> None:
+    token = tokens.mint(KEY, read=["a b", "c/"], append="log", create="*", allow=["admin"], subject="ann", ttl_s=60)
+    believed = judged(token)
+    assert believed.subject == "ann"
+    assert believed.grants.texts == ("read:a%20b", "read:c/", "append:log", "create:*", "admin")
+    assert believed.grants.allow("read", "a b")
+    assert believed.grants.allow("create", "any")
+    assert judged(token, 59)
+    with pytest.raises(Rejected, match="has expired"):
+        judged(token, 75)
 
 
-@pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize(
-    ("code", "kind"),
+    ("arguments", "why"),
     [
-        (grpc.StatusCode.UNAUTHENTICATED, e.AuthenticationError),
-        (grpc.StatusCode.PERMISSION_DENIED, e.PermissionDeniedError),
+        ({"key": "short", "read": "a"}, "32 characters or more"),
+        ({}, "has to allow something"),
+        ({"read": "a", "ttl_s": 0}, "is of no use"),
+        ({"allow": ["read:a b"]}, "write %20"),
     ],
 )
-def test_it_is_told_at_once_and_never_tried_again(
-    code: grpc.StatusCode, kind: type[e.DurableStreamError], call: str
-) -> None:
-    async def main() -> None:
-        server, door = grpc.aio.server(), Doorkeeper(code)
-        add_StreamsServicer_to_server(door, server)
-        port = server.add_insecure_port("127.0.0.1:0")
-        await server.start()
-        try:
-            async with asyncio.timeout(20), Client(f"127.0.0.1:{port}", token="abc") as client:
-                with pytest.raises(kind, match="this token is not known") as refused:
-                    await CALLS[call](client)
-                assert (refused.value.retryable, refused.value.maybe_applied) == (False, False)
-            assert door.tokens == {"Bearer abc"}
-        finally:
-            await server.stop(None)
+def test_what_is_no_use_is_refused(arguments: dict[str, Any], why: str) -> None:
+    with pytest.raises(ValueError, match=why):
+        tokens.mint(**{"key": KEY, **arguments})
 
-    asyncio.run(main())
+
+def test_from_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: Any) -> None:
+    file = tmp_path / "auth.toml"
+    file.write_text(POLICY)
+    monkeypatch.chdir(tmp_path)
+    assert main.main(["token", "mint", "--read", "chats/42", "--allow", "delete:x", "--ttl", "1h"]) == 0
+    token = capsys.readouterr().out.strip()
+    assert judged(token, 3500).grants.texts == ("read:chats/42", "delete:x")
+    monkeypatch.setenv("DURABLE_STREAMS_AUTH_FILE", str(tmp_path / "other.toml"))
+    for words, why in (
+        (["--read", "a"], "other.toml: No such file or directory: name the cluster's auth-file with --auth-file"),
+        (["--auth-file", str(file)], "a token has to allow something"),
+        (["--auth-file", str(file), "--read", "a", "--ttl", "soon"], "is not a time"),
+    ):
+        assert main.main(["token", "mint", *words]) == 2
+        assert why in capsys.readouterr().err
+    file.write_text("")
+    assert main.main(["token", "mint", "--auth-file", str(file), "--read", "a"]) == 2
+    assert "has no signing key" in capsys.readouterr().err
+    assert main.main(["token", "--help"]) == 0

@@ -6,17 +6,17 @@ import json
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
-from durable_streams_cluster.api import Described, From, Page
-from durable_streams_cluster.clock import SystemClock
-from durable_streams_cluster.limits import MIB, Limits
-from durable_streams_cluster.observe.metrics import Metrics
+from durable_streams_cluster.api.interface import Described, From, Page
+from durable_streams_cluster.common.clock import SystemClock
+from durable_streams_cluster.common.limits import MIB, Limits
+from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.runtime.driver import Driver
-from durable_streams_cluster.runtime.service import LocalStreams
-from durable_streams_cluster.storage.rocks import RocksKv
+from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.streams.commands import Append, Compact, Create, Delete, Fork, Kept, Producer, Trim
 from durable_streams_cluster.streams.outcomes import Created
-from tests.replica.node import alone
+from durable_streams_cluster.telemetry.metrics import Metrics
+from tests.cluster.replica.harness import alone
 
 TEXT = "text/plain"
 JSON = "application/json"

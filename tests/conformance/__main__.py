@@ -5,7 +5,7 @@ import contextlib
 import sys
 
 from tests.conformance import runner
-from tests.server import running_server
+from tests.support.server_process import running_server
 
 
 def main() -> int:

@@ -12,7 +12,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from tests import npm
+from tests.support import npm
 
 HERE = Path(__file__).parent
 EXPECTED = 338

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.conformance import runner
-from tests.server import LOOPBACK, free_ports
+from tests.support.server_process import LOOPBACK, free_ports
 
 IMPORT = 'import { afterAll, beforeAll, describe, expect, test } from "vitest"\n'
 PASSES = 'test("passes", () => { expect(1).toBe(1) })\n'

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import running_cluster
 from tests.conformance import runner
-from tests.gateway_process import GatewayServer
-from tests.server import running, running_server
-from tests.spread import spread
+from tests.support.cluster_process import running_cluster
+from tests.support.gateway_process import GatewayServer
+from tests.support.load_balancer import spread
+from tests.support.server_process import running, running_server
 
 NODES = ("n1", "n2", "n3")
 ALONE, SPREAD = "one node", "three nodes, each request to another"

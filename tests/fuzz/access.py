@@ -6,10 +6,10 @@ import hmac
 import json
 from urllib.parse import unquote
 
-from durable_streams_cluster.access.grants import ADMIN, PROXY, Grants
-from durable_streams_cluster.access.policy import OWN_ISSUER, Policy, parse
-from durable_streams_cluster.access.tokens import Rejected, issuer_of, verify
-from durable_streams_cluster.asked import BadRequest, stream_path
+from durable_streams_cluster.api.validation import BadRequest, stream_path
+from durable_streams_cluster.auth.jwt_verifier import Rejected, issuer_of, verify
+from durable_streams_cluster.auth.policy import OWN_ISSUER, Policy, parse
+from durable_streams_cluster.auth.scopes import ADMIN, PROXY, Grants
 from tests.fuzz.refusals import told
 
 NOW_S = 1_750_000_000

@@ -2,9 +2,9 @@
 
 from google.protobuf.message import DecodeError
 
-from durable_streams_cluster.asked import BadRequest
-from durable_streams_cluster.runtime import streams_wire as wire
-from durable_streams_cluster.runtime.grpc_status import broken
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.grpc_api import codec as wire
+from durable_streams_cluster.grpc_api.errors import broken
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.fuzz.requests import LIMITS, stored

@@ -6,14 +6,14 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from durable_streams_cluster.api import Page
-from durable_streams_cluster.gateway import sse
+from durable_streams_cluster.api.interface import Page
+from durable_streams_cluster.http_api import sse
 from durable_streams_cluster.streams import json_mode
 from durable_streams_cluster.streams.json_mode import InvalidJson
 from durable_streams_cluster.streams.offsets import MAX_PART, Offset
 from tests.fuzz.draw import Draw
 from tests.fuzz.json_text import values
-from tests.runs import alone, together
+from tests.support.records import alone, together
 
 BINARY = ("application/octet-stream", "application/ndjson", "textual/x")
 TYPES = ("text/plain", "text/plain; charset=utf-8", "TEXT/html", "application/json", "Application/JSON;a=b", *BINARY)

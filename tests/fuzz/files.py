@@ -9,11 +9,17 @@ from pathlib import Path
 from typing import Any, cast
 from zlib import crc32
 
-from durable_streams_cluster.errors import CorruptData, StorageError
-from durable_streams_cluster.storage import recovery
+from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.storage.data_dir import FORMATS, DataDir
 from durable_streams_cluster.storage.identity import IdentityFile
-from durable_streams_cluster.storage.recovery import TURNS_KEPT, DurableTurn, check_turns, find_pitfall, turn_key
+from durable_streams_cluster.storage.rocksdb import wal_recovery
+from durable_streams_cluster.storage.rocksdb.wal_recovery import (
+    TURNS_KEPT,
+    DurableTurn,
+    check_turns,
+    find_pitfall,
+    turn_key,
+)
 from tests.fuzz.draw import Draw
 from tests.fuzz.refusals import told
 
@@ -91,14 +97,14 @@ def check_durable_turn(data: bytes) -> None:
     """The newest of the records that are whole; with none, the file is refused. One bit turned loses one record."""
     draw = Draw(data)
     one, two, bit = draw.integer(), draw.integer(), draw.integer(2 * 20 * 8 - 1)
-    records = [recovery._pack(one), recovery._pack(two)]
+    records = [wal_recovery._pack(one), wal_recovery._pack(two)]
     assert opened(b"".join(record.ljust(SLOT, b"\0") for record in records)) == max(one, two)
     damaged = bytearray(b"".join(records))
     damaged[bit // 8] ^= 1 << bit % 8
     assert opened(bytes(damaged[:20]).ljust(SLOT, b"\0") + damaged[20:]) == (two if bit < 160 else one)
     noise = draw.rest()
     turn = opened(noise)
-    assert turn is None or recovery._pack(turn) in (noise[:20], noise[SLOT : SLOT + 20])
+    assert turn is None or wal_recovery._pack(turn) in (noise[:20], noise[SLOT : SLOT + 20])
 
 
 def opened(content: bytes) -> int | None:

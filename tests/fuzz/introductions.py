@@ -2,10 +2,11 @@
 
 from google.protobuf.message import DecodeError
 
+from durable_streams_cluster.config.schema import parse_address
 from durable_streams_cluster.raft import AddLearner, Member, Promote, Readdress, Remove
-from durable_streams_cluster.replica.members import Join
-from durable_streams_cluster.runtime.greeting import is_cluster, is_node
-from durable_streams_cluster.runtime.introductions import (
+from durable_streams_cluster.replica.conf_change import Join
+from durable_streams_cluster.transport.handshake import is_cluster, is_node
+from durable_streams_cluster.transport.rpc_codec import (
     Asked,
     Transfer,
     said_from_wire,
@@ -13,7 +14,6 @@ from durable_streams_cluster.runtime.introductions import (
     wish_from_wire,
     wish_to_wire,
 )
-from durable_streams_cluster.settings import parse_address
 from durable_streams_proto.v1 import peer_pb2 as pb
 from tests.fuzz.refusals import told
 

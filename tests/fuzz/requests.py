@@ -10,19 +10,19 @@ from datetime import date
 from random import Random
 from urllib.parse import quote, unquote_to_bytes
 
-from durable_streams_cluster.api import From, Page
-from durable_streams_cluster.asked import BadRequest
-from durable_streams_cluster.gateway import caching, codec, paths, status
-from durable_streams_cluster.gateway import headers as h
-from durable_streams_cluster.gateway.codec import Live
-from durable_streams_cluster.gateway.headers import Headers, RawHeaders
-from durable_streams_cluster.gateway.status import Response
-from durable_streams_cluster.limits import MAX_SAFE_INTEGER, MAX_TTL_S, Limits
+from durable_streams_cluster.api.interface import From, Page
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER, MAX_TTL_S, Limits
+from durable_streams_cluster.http_api import caching, paths, requests, responses
+from durable_streams_cluster.http_api import headers as h
+from durable_streams_cluster.http_api.headers import Headers, RawHeaders
+from durable_streams_cluster.http_api.requests import Live
+from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import Origin, Proposal
 from durable_streams_cluster.streams import json_mode, offsets
 from durable_streams_cluster.streams.commands import Command, Create
-from durable_streams_cluster.streams.meta import media_type
+from durable_streams_cluster.streams.metadata import media_type
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import (
     Appended,
@@ -33,7 +33,7 @@ from durable_streams_cluster.streams.outcomes import (
     TypeMismatch,
 )
 from tests.fuzz.draw import Draw
-from tests.runs import alone
+from tests.support.records import alone
 
 LIMITS = replace(
     Limits(), max_path_bytes=64, max_content_type_bytes=40, max_producer_id_bytes=16, max_stream_seq_bytes=16
@@ -59,7 +59,7 @@ def sendable(response: Response) -> None:
 
 def refused(error: BadRequest) -> None:
     """The refusal can be sent, says what is wrong, and is the client's fault."""
-    response = status.bad_request(error)
+    response = responses.bad_request(error)
     sendable(response)
     assert response.status in (400, 404, 414), response.status
     told = json.loads(response.body)["error"]
@@ -87,7 +87,7 @@ def check_append(data: bytes) -> None:
     try:
         headers = indexed(raw)
         name = paths.stream_path(path, LIMITS.max_path_bytes)
-        command = codec.decode_append(name, headers, body, LIMITS)
+        command = requests.decode_append(name, headers, body, LIMITS)
     except BadRequest as error:
         refused(error)
         return
@@ -109,7 +109,7 @@ def check_append(data: bytes) -> None:
         TypeMismatch(command.content_type or "a/b"),
         SeqRegression(command.stream_seq or b"\0"),
     ):
-        sendable(status.of(outcome, append=command))
+        sendable(responses.of(outcome, append=command))
 
 
 def check_type(content_type: str | None, body: bytes, sent: bytes) -> None:
@@ -130,8 +130,8 @@ def check_create(data: bytes) -> None:
     try:
         headers = indexed(raw)
         name = paths.stream_path(path[len(root[:1]) :], LIMITS.max_path_bytes)
-        fork = codec.decode_fork(headers, [root], LIMITS)
-        command = codec.decode_create(name, headers, body, fork, "application/json" if fork else None, None, LIMITS)
+        fork = requests.decode_fork(headers, [root], LIMITS)
+        command = requests.decode_create(name, headers, body, fork, "application/json" if fork else None, None, LIMITS)
     except BadRequest as error:
         refused(error)
         return
@@ -146,7 +146,7 @@ def check_create(data: bytes) -> None:
             assert offsets.parse(str(command.fork.offset)) == command.fork.offset
     kind = command.content_type or "application/octet-stream"
     outcome = Created(False, kind, START, command.closed, command.ttl_s, command.expires_at_ms)
-    sendable(status.of(outcome, b"/v1/stream/" + quote(name).encode()))
+    sendable(responses.of(outcome, b"/v1/stream/" + quote(name).encode()))
 
 
 def check_lifetime(command: Create) -> None:
@@ -161,7 +161,7 @@ def check_lifetime(command: Create) -> None:
 def check_read(data: bytes) -> None:
     query, raw, _ = parts(data)
     try:
-        request = codec.decode_read(query, indexed(raw))
+        request = requests.decode_read(query, indexed(raw))
     except BadRequest as error:
         refused(error)
         return
@@ -179,11 +179,11 @@ def check_read(data: bytes) -> None:
 def check_list(data: bytes) -> None:
     """A list names a part of the paths, in order: those that begin with the prefix and come behind ``after``."""
     try:
-        request = codec.decode_list(data)
+        request = requests.decode_list(data)
     except BadRequest as error:
         refused(error)
         return
-    assert 1 <= request.limit <= codec.LIST_MOST
+    assert 1 <= request.limit <= requests.LIST_MOST
     low, high = keys.listing_range(request.prefix, request.after)
     for path in {
         request.prefix or "b",

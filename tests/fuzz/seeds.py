@@ -1,12 +1,12 @@
 """Inputs that get far, and the pieces that random bytes would not hit; beside them the corpus found by campaigns."""
 
-from durable_streams_cluster.settings import SETTINGS as ALL_SETTINGS
-from durable_streams_cluster.storage import recovery
+from durable_streams_cluster.config.schema import SETTINGS as ALL_SETTINGS
+from durable_streams_cluster.storage.rocksdb import wal_recovery
 from durable_streams_proto.v1 import peer_pb2 as pb
 from durable_streams_proto.v1 import streams_pb2 as streams
-from tests.access.making import POLICY
+from tests.cluster.auth.factories import POLICY
+from tests.cluster.storage.test_codecs import STORED as VALUES
 from tests.fuzz import requests
-from tests.storage.test_codecs import STORED as VALUES
 
 HEADERS = (
     *(b"content-type:text/plain", b"content-type:application/json", b"content-type: Application/JSON; charset=utf-8"),
@@ -266,8 +266,8 @@ WAL = (
 )
 TURNS = (
     b"\x80\5\x80\6\x80\x10",
-    recovery._pack(7).ljust(4096, b"\0") + recovery._pack(8),
-    b"".join(recovery.turn_key(turn) for turn in range(1, 65)),
+    wal_recovery._pack(7).ljust(4096, b"\0") + wal_recovery._pack(8),
+    b"".join(wal_recovery.turn_key(turn) for turn in range(1, 65)),
     b"\1\x80\7",
 )
 FORMATS = (

@@ -9,11 +9,11 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
-from durable_streams_cluster.gateway.connection import Connection
-from durable_streams_cluster.gateway.serve import HttpServer
-from durable_streams_cluster.limits import Limits
+from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.http_server.connection import Connection
+from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.streams.commands import Append, Create, Fork
-from tests.runtime.world import JumpingLoop, StallingKv, _Jumping, started
+from tests.support.virtual_time_node import JumpingLoop, StallingKv, _Jumping, started
 
 LIMITS = replace(
     Limits(),

@@ -7,13 +7,14 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.errors import CorruptData
-from durable_streams_cluster.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
 from durable_streams_cluster.raft import Entry, EntryKind, HardState, Member, Membership, entry_crc
-from durable_streams_cluster.storage import codecs, keys, reclaim
+from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, Origin, Proposal
+from durable_streams_cluster.storage.rocksdb import reclaim
 from durable_streams_cluster.streams import commands as c
-from durable_streams_cluster.streams.meta import Base, Closer, Draft, Era, Parent, Requested, StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import Base, Closer, Draft, Era, Parent, Requested, StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.view import GroupState

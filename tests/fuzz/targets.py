@@ -2,7 +2,8 @@
 
 from collections.abc import Mapping
 
-from durable_streams_cluster.storage import recovery
+from durable_streams_cluster.storage.rocksdb import wal_recovery
+from tests.cluster.storage.test_codecs import STORED
 from tests.fuzz import (
     access,
     calls,
@@ -18,7 +19,6 @@ from tests.fuzz import (
     wire,
 )
 from tests.fuzz.engine import Target
-from tests.storage.test_codecs import STORED
 
 _ALL = (
     Target(
@@ -187,7 +187,13 @@ _ALL = (
     ),
     Target("wal", files.check_wal, seeds.WAL, (b"\0\0\0\0", b"\5", b"\x0b", b"\x83", b"\x7f\xf9"), weight=5, quick=500),
     Target(
-        "durable_turn", files.check_durable_turn, seeds.TURNS[:2], (recovery._MAGIC,), max_len=4200, weight=2, quick=500
+        "durable_turn",
+        files.check_durable_turn,
+        seeds.TURNS[:2],
+        (wal_recovery._MAGIC,),
+        max_len=4200,
+        weight=2,
+        quick=500,
     ),
     Target(
         "turn_keys",

@@ -13,15 +13,19 @@ from struct import Struct
 import jwt
 import pytest
 
-from durable_streams_cluster import asked, config, given, policies
-from durable_streams_cluster.access import grants, policy, tokens
-from durable_streams_cluster.crdt import merging
-from durable_streams_cluster.gateway import caching, connection, headers, paths, sse
-from durable_streams_cluster.gateway.app import GatewayApp
-from durable_streams_cluster.gateway.connection import Connection
-from durable_streams_cluster.runtime import introductions
-from durable_streams_cluster.storage import codecs, data_dir, identity, keys, recovery
+from durable_streams_cluster.api import validation
+from durable_streams_cluster.auth import jwt_verifier, policy, scopes
+from durable_streams_cluster.config import node, prefix_policies
+from durable_streams_cluster.config import sources as given
+from durable_streams_cluster.features.yjs import merge
+from durable_streams_cluster.http_api import caching, headers, paths, sse
+from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.http_server import connection
+from durable_streams_cluster.http_server.connection import Connection
+from durable_streams_cluster.storage import codecs, data_dir, identity, keys
+from durable_streams_cluster.storage.rocksdb import wal_recovery
 from durable_streams_cluster.streams import json_mode
+from durable_streams_cluster.transport import rpc_codec
 from tests.fuzz import distil, engine
 from tests.fuzz.engine import Target, escaped, mutations, regression_test, unescaped
 from tests.fuzz.targets import TARGETS
@@ -58,18 +62,18 @@ PLANTED: list[tuple[str, object, str, object]] = [
     ("json", json_mode, "_check_utf8", lambda body: None),
     ("json_pieces", json_mode, "cut_after", one_too_many(json_mode.cut_after)),
     ("json_pieces", json_mode, "_NEXT_BESIDE", re.compile(rb"[^\[\]{},]*(?:(,)|([\[{])|([\]}])|\Z)")),
-    ("updates", merging, "_without_gaps", iter),
-    ("paths", asked, "has_control", lambda text: "\0" in text),
+    ("updates", merge, "_without_gaps", iter),
+    ("paths", validation, "has_control", lambda text: "\0" in text),
     ("paths", paths, "_BROKEN_ESCAPE", re.compile(rb"%$")),
-    ("list", asked, "has_control", lambda text: False),
-    ("token", tokens, "_claims", lambda token, *_: jwt.decode(token, options={"verify_signature": False})),
-    ("claims", tokens, "_until", lambda claims, now_s: 1 << 40),
-    ("grants", grants, "_place", lambda text, where: where),
+    ("list", validation, "has_control", lambda text: False),
+    ("token", jwt_verifier, "_claims", lambda token, *_: jwt.decode(token, options={"verify_signature": False})),
+    ("claims", jwt_verifier, "_until", lambda claims, now_s: 1 << 40),
+    ("grants", scopes, "_place", lambda text, where: where),
     ("policy", policy, "_secret", lambda where, text: text.encode()),
-    ("calls", asked, "one_condition", lambda append, *names: append),
+    ("calls", validation, "one_condition", lambda append, *names: append),
     ("list", keys, "listing_range", lambda prefix, after: (b"L" + after.encode(), b"L" + prefix.encode() + b"\xff")),
     ("headers", headers, "_INTEGER", re.compile(rb"[0-9]+")),
-    ("headers", asked, "END_OF_TIME_MS", 2**62),
+    ("headers", validation, "END_OF_TIME_MS", 2**62),
     ("append", headers, "stream_seq", lambda given, limits: given.get(b"stream-seq")),
     ("append", headers, "if_match", lambda given: None if b"producer-id" in given else given.get(b"if-match")),
     ("create", headers, "MAX_TTL_S", 2**60),
@@ -83,16 +87,16 @@ PLANTED: list[tuple[str, object, str, object]] = [
     ("sealed", codecs, "entry_crc", lambda group, entry: entry.crc),
     ("keys", keys, "_RECORD", Struct("<cHIQcQ")),
     ("keys", keys, "_unpack", lambda layout, data, what: layout.unpack(data)),
-    ("wal", recovery, "_ENDLESS", frozenset({5, 6, 7, 8})),
-    ("turn_keys", recovery, "TURNS_KEPT", 63),
-    ("durable_turn", recovery, "_unpack", lambda content, at: int.from_bytes(content[at + 8 : at + 16], "big")),
+    ("wal", wal_recovery, "_ENDLESS", frozenset({5, 6, 7, 8})),
+    ("turn_keys", wal_recovery, "TURNS_KEPT", 63),
+    ("durable_turn", wal_recovery, "_unpack", lambda content, at: int.from_bytes(content[at + 8 : at + 16], "big")),
     ("format", data_dir, "_format_of", lambda text: json.loads(text)["format"]),
     ("identity", identity, "_decode", identity._decoder.decode),
-    ("introductions", introductions, "parse_address", lambda text: None),
-    ("introductions", introductions, "_incarnation", lambda number: number),
+    ("introductions", rpc_codec, "parse_address", lambda text: None),
+    ("introductions", rpc_codec, "_incarnation", lambda number: number),
     ("config", given, "_is_plain", lambda value: True),
-    ("config", config, "parse_url", lambda text: text or None),
-    ("settings", policies, "_never_fits", lambda prefix: None),
+    ("config", node, "parse_url", lambda text: text or None),
+    ("settings", prefix_policies, "_never_fits", lambda prefix: None),
     ("wire", connection, "MAX_PIPELINED", 1_000),
     ("wire", Connection, "check", lambda self, now_ms: None),
     ("wire", Connection, "busy", property(lambda self: self.answering is not None and not self.answering.more_body)),

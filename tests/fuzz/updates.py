@@ -3,8 +3,8 @@
 from collections import defaultdict
 from collections.abc import Iterable
 
-from durable_streams_cluster.crdt.merging import _united, merge
-from durable_streams_cluster.crdt.updates import Piece, check, read
+from durable_streams_cluster.features.yjs.merge import _united, merge
+from durable_streams_cluster.features.yjs.update_codec import Piece, check, read
 
 Places = dict[tuple[int, bool], list[tuple[int, int]]]
 

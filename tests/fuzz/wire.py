@@ -13,16 +13,20 @@ from typing import Any
 
 import h11
 
-from durable_streams_cluster.gateway.app import GatewayApp
-from durable_streams_cluster.gateway.connection import LINGER_BYTES, MAX_PIPELINED, Connection
-from durable_streams_cluster.gateway.refusals import REFUSALS
-from durable_streams_cluster.gateway.shared import SharedState
-from durable_streams_cluster.observe.health import HealthApp
-from durable_streams_cluster.observe.metrics import Metrics
+from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.http_server.connection import (
+    LINGER_BYTES,
+    MAX_PIPELINED,
+    REFUSALS,
+    Connection,
+    SharedState,
+)
+from durable_streams_cluster.telemetry.health import HealthApp
+from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.fuzz import responses
 from tests.fuzz.responses import Response
 from tests.fuzz.simulated import LIMITS, Asked, Wire, copied, server, settle
-from tests.runtime.world import World, started
+from tests.support.virtual_time_node import World, started
 
 STEP_S = 2.0
 STEPS = 120

@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 
 from tests.helm import tools
-from tests.server import ROOT
+from tests.support.server_process import ROOT
 
 CHART = ROOT / "helm" / "durable-streams"
 GOOD = {"image.repository": "registry.example.com/durable-streams", "auth.allowUnauthenticated": "true"}

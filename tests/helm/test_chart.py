@@ -11,13 +11,13 @@ import jsonschema
 import kubernetes_validate
 import pytest
 import yaml
+from durable_streams_cluster.common.version import __version__
 from yamllint import config as yamllint_config
 from yamllint import linter
 
-from durable_streams_cluster import __version__
-from durable_streams_cluster.config import Config
-from durable_streams_cluster.gateway_config import GatewayConfig
-from durable_streams_cluster.settings import GATEWAY_SETTINGS, SETTINGS
+from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.node import Config
+from durable_streams_cluster.config.schema import GATEWAY_SETTINGS, SETTINGS
 from tests.helm import tools
 from tests.helm.rendering import CHART, GOOD, Object, RefusedError, golden, helm, one, render
 

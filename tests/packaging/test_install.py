@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.server import ROOT, Server, clean_environment, running
+from tests.support.server_process import ROOT, Server, clean_environment, running
 
 DISTRIBUTION = "durable-streams-cluster"
 PACKAGES = (

@@ -8,10 +8,10 @@ application; ``DurableTransport`` has the clients of OpenAI, Anthropic and other
 It takes the extra ``[ai]``.
 """
 
-from durable_streams_client.ai.models import ag_ui_events, ui_message_chunks
-from durable_streams_client.ai.reading import ReadProxy
+from durable_streams_client.ai.httpx_transport import DurableTransport, FileResumeStore, ResumeStore
+from durable_streams_client.ai.providers import ag_ui_events, ui_message_chunks
+from durable_streams_client.ai.read_proxy import ReadProxy
 from durable_streams_client.ai.tanstack import ChatSessions
-from durable_streams_client.ai.transport import DurableTransport, FileResumeStore, ResumeStore
 from durable_streams_client.ai.vercel import UIMessageStreams
 
 __all__ = [

@@ -9,12 +9,12 @@ from uuid import uuid4
 
 from starlette.responses import Response
 
-from durable_streams_client._encoding import dumped
+from durable_streams_client._internal.encoding import dumped
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk
-from durable_streams_client.ai.writing import DRAIN_S, FAILED, STOP, Writing
+from durable_streams_client.ai.writer import DRAIN_S, FAILED, STOP, Writing
 from durable_streams_client.client import Client
 from durable_streams_client.errors import PermissionDeniedError, StreamExistsError, StreamNotFoundError
-from durable_streams_client.stream import Stream
+from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import START, Offset, Page
 
 Message = dict[str, Any]

@@ -11,7 +11,7 @@ from urllib.parse import quote
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk
-from durable_streams_client.ai.writing import DRAIN_S, FAILED, Writing
+from durable_streams_client.ai.writer import DRAIN_S, FAILED, Writing
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamClosedError, StreamNotFoundError
 from durable_streams_client.types import START, ListedStream, Offset

@@ -13,7 +13,7 @@
 
 from durable_streams_client.state.db import NotSeenError, StreamDB
 from durable_streams_client.state.events import RESET, Change, Control, Malformed, Message, read
-from durable_streams_client.state.materialized import MaterializedState
+from durable_streams_client.state.materialize import MaterializedState
 from durable_streams_client.state.rows import Index, RowChange, Rows
 from durable_streams_client.state.schema import Collection, InvalidRowError, StateSchema
 

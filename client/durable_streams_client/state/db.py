@@ -9,8 +9,8 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, cast
 from uuid import uuid4
 
-from durable_streams_client._encoding import message
-from durable_streams_client._retry import Backoff
+from durable_streams_client._internal.encoding import message
+from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import (
     ClientClosedError,
     DurableStreamError,
@@ -19,10 +19,10 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
 )
 from durable_streams_client.state.events import Event, Malformed, Message, read
-from durable_streams_client.state.folding import Fold, OnProblem
+from durable_streams_client.state.materialize import Fold, OnProblem
 from durable_streams_client.state.rows import Index, Rows, Watch
 from durable_streams_client.state.schema import Collection, InvalidRowError, StateSchema
-from durable_streams_client.stream import Stream
+from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import START, Offset, Page
 
 T = TypeVar("T")

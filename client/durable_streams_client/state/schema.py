@@ -5,7 +5,7 @@ from typing import Any, ClassVar, Generic, TypeVar
 
 import msgspec
 
-from durable_streams_client.state import models
+from durable_streams_client.state import model_adapters
 from durable_streams_client.state.events import Message, change
 from durable_streams_client.state.rows import GONE
 
@@ -34,11 +34,11 @@ class Collection(Generic[T]):
         self.type = type_
         self.key = key
         self._model = model
-        self._key = models.fields(model).get(key, key)
+        self._key = model_adapters.fields(model).get(key, key)
         """As JSON calls it."""
-        self._all = models.all_fields(model)
-        self._read = models.reader(model)
-        self._decode, self._is_whole = models.decoder(model)
+        self._all = model_adapters.all_fields(model)
+        self._read = model_adapters.reader(model)
+        self._decode, self._is_whole = model_adapters.decoder(model)
 
     def __repr__(self) -> str:
         return f"Collection({self.type!r}, {self._model!r}, key={self.key!r})"
@@ -86,7 +86,7 @@ class Collection(Generic[T]):
         if type(value) is not dict:
             raise InvalidRowError("its value is no object")
         if before is not GONE and (self._all is None or not self._all <= value.keys()):
-            value = {**models.plain(before), **value}
+            value = {**model_adapters.plain(before), **value}
         if str(value.get(self._key)) != key:
             value = {**value, self._key: key}
         return self.read(value)
@@ -96,14 +96,14 @@ class Collection(Generic[T]):
         try:
             row: T = self._read(value)
         except Exception as error:  # A function of a user may raise anything.
-            raise InvalidRowError(models.words(error)) from error
+            raise InvalidRowError(model_adapters.words(error)) from error
         if row is None:
             raise InvalidRowError("its model says None")
         return row
 
     def plain(self, row: T) -> Any:
         """A row as JSON has it."""
-        return models.plain(row)
+        return model_adapters.plain(row)
 
     def _written(self, operation: Any, row: T, key: str | None, old: T | None, headers: Message | None) -> Message:
         plain = self._plain(row, operation)
@@ -111,7 +111,7 @@ class Collection(Generic[T]):
         return change(operation, self.type, self._key_of(plain, key), plain, before, headers)
 
     def _plain(self, row: T, operation: str) -> Any:
-        plain = models.plain(row)
+        plain = model_adapters.plain(row)
         try:
             self.read(plain)
         except InvalidRowError as error:

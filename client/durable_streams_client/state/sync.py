@@ -16,12 +16,12 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from durable_streams_client import sync
-from durable_streams_client.looping import Loop
 from durable_streams_client.state import db
 from durable_streams_client.state.events import Message
 from durable_streams_client.state.rows import Listener, Watch
 from durable_streams_client.state.rows import Rows as InnerRows
 from durable_streams_client.state.schema import Collection, StateSchema
+from durable_streams_client.sync import Loop
 
 __all__ = ["Rows", "StreamDB"]
 

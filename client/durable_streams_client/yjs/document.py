@@ -10,14 +10,14 @@ from typing import Any, Self, TypeVar
 
 from pycrdt import Doc, TransactionEvent
 
-from durable_streams_client import _lib0 as frames
-from durable_streams_client._http import RequestHeaders
+from durable_streams_client._internal import lib0 as frames
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError
-from durable_streams_client.stream import Stream
-from durable_streams_client.tls import Tls
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.http.codec import RequestHeaders
+from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, Page, Token
-from durable_streams_client.yjs.merging import Placing, joined
+from durable_streams_client.yjs.updates import Placing, joined
 
 BINARY = "application/octet-stream"
 AGAIN_S = 0.5

@@ -10,15 +10,15 @@ from typing import Any, Self
 
 from pycrdt import Awareness, Doc, TransactionEvent
 
-from durable_streams_client import _lib0 as frames
-from durable_streams_client._http import RequestHeaders
+from durable_streams_client._internal import lib0 as frames
 from durable_streams_client.client import Client
 from durable_streams_client.errors import ClientClosedError, DurableStreamError, UnavailableError
-from durable_streams_client.tls import Tls
+from durable_streams_client.transport.http.codec import RequestHeaders
+from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, Offset, Token
+from durable_streams_client.yjs.awareness import Presence
 from durable_streams_client.yjs.document import BINARY, TRY_S, all_pages, batches, ensure, insist, store, url_of
-from durable_streams_client.yjs.merging import Placing, missing
-from durable_streams_client.yjs.presence import Presence
+from durable_streams_client.yjs.updates import Placing, missing
 
 LINGER_S = 0.005
 """What is changed within this time is sent together."""

@@ -9,7 +9,6 @@ Nothing here reads a clock, draws a random number or touches a disk.
 """
 
 from durable_streams_cluster.raft.core import FEATURE_LEVEL, RaftCore
-from durable_streams_cluster.raft.lives import Begun, Lives
 from durable_streams_cluster.raft.log import LogReader
 from durable_streams_cluster.raft.membership import (
     AddLearner,
@@ -54,6 +53,7 @@ from durable_streams_cluster.raft.ready import (
     SteppedDown,
     Truncated,
 )
+from durable_streams_cluster.raft.rollback_detection import Begun, Lives
 from durable_streams_cluster.raft.state import Role, Settings
 from durable_streams_cluster.raft.status import Follower, Status
 

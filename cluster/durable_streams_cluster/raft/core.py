@@ -9,11 +9,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from durable_streams_cluster.ids import GroupId, Index, NodeId, Term
-from durable_streams_cluster.raft import candidate, follower, leader
+from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.raft import election, follower, leader
 from durable_streams_cluster.raft import membership as members
-from durable_streams_cluster.raft.clocks import Clocks
-from durable_streams_cluster.raft.lives import Lives
+from durable_streams_cluster.raft.clock_skew import Clocks
 from durable_streams_cluster.raft.log import LogReader, RaftLog
 from durable_streams_cluster.raft.membership import Membership, Objection, ReplicaId
 from durable_streams_cluster.raft.messages import (
@@ -37,6 +36,7 @@ from durable_streams_cluster.raft.messages import (
 )
 from durable_streams_cluster.raft.progress import State
 from durable_streams_cluster.raft.ready import Ready
+from durable_streams_cluster.raft.rollback_detection import Lives
 from durable_streams_cluster.raft.state import RaftState, Role, Settings
 from durable_streams_cluster.raft.status import Follower, Status
 
@@ -228,7 +228,7 @@ class RaftCore:
             return
         # Not while a vote is on its way to the disk: it decides nothing yet, and the next one would not be faster.
         if (state.alone or state.elapsed >= state.timeout) and state.hard_state == self._durable_hard_state:
-            candidate.ask_around(state)
+            election.ask_around(state)
 
     def step(self, sender: NodeId, message: Message) -> None:
         """A message came from ``sender``."""
@@ -252,9 +252,9 @@ class RaftCore:
             case HeartbeatReply() if state.role is Role.LEADER:
                 leader.on_heartbeat_reply(state, sender, message)
             case RequestVote():
-                candidate.on_request_vote(state, sender, message)
+                election.on_request_vote(state, sender, message)
             case VoteReply():
-                candidate.on_vote_reply(state, sender, message)
+                election.on_vote_reply(state, sender, message)
             case InstallSnapshot():
                 self._snapshot = follower.on_snapshot(state, sender, message) or self._snapshot
             case TimeoutNow():
@@ -272,7 +272,7 @@ class RaftCore:
                 state.send_durable(sender, VoteReply(state.term, message.term, granted=False, pre=message.pre))
             case VoteReply(pre=True):
                 # From a member that is behind. Which question it answers is told by the term that was asked about.
-                candidate.on_vote_reply(state, sender, message)
+                election.on_vote_reply(state, sender, message)
             case _:
                 pass
 
@@ -417,7 +417,7 @@ class RaftCore:
         self.log.persisted(number)
         state = self._state
         if state.role is Role.CANDIDATE and self._durable_hard_state == state.hard_state:
-            candidate.vote_is_durable(state)
+            election.vote_is_durable(state)
         if state.role is Role.LEADER:
             leader.advance_commit(state)
 

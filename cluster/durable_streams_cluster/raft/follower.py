@@ -1,7 +1,7 @@
 """What a member does with the messages of a leader (thesis 3.5)."""
 
-from durable_streams_cluster.ids import Index, NodeId
-from durable_streams_cluster.raft import candidate
+from durable_streams_cluster.common.ids import Index, NodeId
+from durable_streams_cluster.raft import election
 from durable_streams_cluster.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -90,4 +90,4 @@ def on_snapshot(state: RaftState, sender: NodeId, message: InstallSnapshot) -> S
 def on_timeout_now(state: RaftState, sender: NodeId) -> None:
     """Stand at once: the leader asks for it (thesis 3.10). Who is not the leader, or not any more, is ignored."""
     if state.role is Role.FOLLOWER and state.leader == sender and state.may_stand:
-        candidate.stand(state, transfer=True)
+        election.stand(state, transfer=True)

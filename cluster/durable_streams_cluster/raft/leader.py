@@ -2,7 +2,7 @@
 
 from itertools import takewhile
 
-from durable_streams_cluster.ids import Index, NodeId
+from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.raft import quorum
 from durable_streams_cluster.raft.messages import (
     SCANT_BYTES,

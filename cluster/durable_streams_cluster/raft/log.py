@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-from durable_streams_cluster.ids import Index, Term
+from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.raft.messages import NOTHING, Entry, EntryId
 
 READ_AT_ONCE = 64

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from durable_streams_cluster.ids import Index, NodeId
-from durable_streams_cluster.limits import MAX_MEMBERS
+from durable_streams_cluster.common.ids import Index, NodeId
+from durable_streams_cluster.common.limits import MAX_MEMBERS
 
 REMEMBERED = 64
 """Members that were removed, by their incarnation: they are told so when they come back."""

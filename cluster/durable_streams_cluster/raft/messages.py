@@ -10,8 +10,8 @@ from zlib import crc32
 
 import msgspec
 
-from durable_streams_cluster.ids import Index, NodeId, Term
-from durable_streams_cluster.limits import KIB
+from durable_streams_cluster.common.ids import Index, NodeId, Term
+from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.raft.membership import Membership
 
 

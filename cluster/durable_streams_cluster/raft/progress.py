@@ -3,8 +3,8 @@
 from collections import deque
 from enum import Enum
 
-from durable_streams_cluster.ids import Index
-from durable_streams_cluster.limits import KIB, MIB
+from durable_streams_cluster.common.ids import Index
+from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.raft.messages import EntryId, Room
 
 LONE_BYTES = MIB

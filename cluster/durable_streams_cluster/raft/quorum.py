@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 from enum import Enum
 
-from durable_streams_cluster.ids import Index, NodeId
+from durable_streams_cluster.common.ids import Index, NodeId
 
 
 class VoteResult(Enum):

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from durable_streams_cluster.ids import Index, NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft.membership import Membership
 from durable_streams_cluster.raft.messages import Entry, HardState, Outgoing, SnapshotMeta
 

@@ -5,14 +5,14 @@ from enum import Enum
 
 import msgspec
 
-from durable_streams_cluster.ids import GroupId, Index, NodeId, Term
-from durable_streams_cluster.limits import MAX_ENTRY_BYTES, MIB
-from durable_streams_cluster.raft.clocks import Clocks
+from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MIB
+from durable_streams_cluster.raft.clock_skew import Clocks
 from durable_streams_cluster.raft.log import RaftLog
 from durable_streams_cluster.raft.membership import Membership, Memberships, ReplicaId, decode
 from durable_streams_cluster.raft.messages import Entry, EntryKind, HardState, Message, Outgoing, Room
 from durable_streams_cluster.raft.progress import Progress
-from durable_streams_cluster.raft.reads import ReadQueue
+from durable_streams_cluster.raft.read_index import ReadQueue
 from durable_streams_cluster.raft.ready import Event, LeaderChanged, MembershipChanged, SteppedDown
 
 

@@ -15,7 +15,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from durable_streams_cluster.ids import NodeId
+from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member
 
 

@@ -2,13 +2,13 @@
 
 import msgspec
 
-from durable_streams_cluster.ids import NodeId
+from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Event
-from durable_streams_cluster.replica.divergence import Differs
-from durable_streams_cluster.replica.exchange import Addressed, Reason
-from durable_streams_cluster.replica.levels import LevelApplied
-from durable_streams_cluster.replica.members import Answered, MembershipApplied
+from durable_streams_cluster.replica.conf_change import Answered, MembershipApplied
+from durable_streams_cluster.replica.feature_level import LevelApplied
+from durable_streams_cluster.replica.messages import Addressed, Reason
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
+from durable_streams_cluster.replica.state_hash import Differs
 from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.streams.outcomes import Outcome
 

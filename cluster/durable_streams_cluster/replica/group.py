@@ -1,16 +1,20 @@
-"""One partition on this node: Raft core, stream machine and log on one store, and the operations that wait."""
+"""One partition on this node: Raft core, stream machine and log on one store, and the operations that wait.
+
+To whom a leader hands over, of the voters that it knows something of.
+"""
 
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from durable_streams_cluster.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
 from durable_streams_cluster.raft import (
     AppendEntries,
     Begun,
     Entry,
     EntryId,
     EntryKind,
+    Follower,
     InstallSnapshot,
     MembershipChanged,
     Outgoing,
@@ -25,13 +29,18 @@ from durable_streams_cluster.raft import (
     SteppedDown,
 )
 from durable_streams_cluster.raft.membership import decode
-from durable_streams_cluster.replica.applying import Applier
-from durable_streams_cluster.replica.barriers import Barrier, Barriers
+from durable_streams_cluster.raft.progress import State
+from durable_streams_cluster.replica.apply import Applier
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
-from durable_streams_cluster.replica.compaction import KeptLog
-from durable_streams_cluster.replica.comparing import Comparing
+from durable_streams_cluster.replica.conf_change import Members, MembershipApplied, Wish
+from durable_streams_cluster.replica.consistency_check import Comparing
 from durable_streams_cluster.replica.effects import Asked, Effects
-from durable_streams_cluster.replica.exchange import (
+from durable_streams_cluster.replica.feature_level import LevelApplied, Levels
+from durable_streams_cluster.replica.follower_admission import Intake
+from durable_streams_cluster.replica.forwarding import Following
+from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.log_compaction import KeptLog
+from durable_streams_cluster.replica.messages import (
     Addressed,
     AskRead,
     ChunkTaken,
@@ -42,19 +51,37 @@ from durable_streams_cluster.replica.exchange import (
     SnapshotChunk,
     StateHash,
 )
-from durable_streams_cluster.replica.following import Following
-from durable_streams_cluster.replica.intake import Intake
-from durable_streams_cluster.replica.lead import Lead
-from durable_streams_cluster.replica.levels import LevelApplied, Levels
-from durable_streams_cluster.replica.members import Members, MembershipApplied, Wish
-from durable_streams_cluster.replica.place import Place
 from durable_streams_cluster.replica.proposals import Proposals, size_of
+from durable_streams_cluster.replica.proposer import Lead
+from durable_streams_cluster.replica.read_barrier import Barrier, Barriers
 from durable_streams_cluster.replica.snapshots import Arrived, Receiver, Sender, SnapshotInstalled
-from durable_streams_cluster.replica.succession import successor
 from durable_streams_cluster.storage.kv import KvView
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams.commands import Command
+
+
+def successor(core: RaftCore, worst: Room) -> NodeId | None:
+    """Of the voters that take what they are sent, or have it all, the one that has most.
+
+    One that would refuse appends for want of room comes last; of those that would not, room decides between equals
+    only: who drains waits until the other one has everything. Those with less room than ``worst`` do not count.
+    None when it does not lead, or nothing is known to arrive anywhere: others end, too, or are cut off.
+    """
+    status = core.status()
+    known = status.followers
+    last = status.last.index
+
+    def takes(each: Follower) -> bool:
+        return each.state is State.REPLICATE or (each.room is Room.NONE and each.match == last)
+
+    def worth(node: NodeId) -> tuple[bool, bool, int, int]:
+        each = known[node]
+        return each.active, each.room < Room.LOW, each.match, -each.room
+
+    voters = [node for node in core.membership.voters if node in known]
+    return max((node for node in voters if known[node].room <= worst and takes(known[node])), key=worth, default=None)
+
 
 VERY_LONG = 1_000_000
 """Ticks: before there was a leader."""

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from durable_streams_cluster.limits import KIB, MIB
+from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.replica.sessions import Sessions
 from durable_streams_cluster.storage.codecs import Origin, Proposal
 from durable_streams_cluster.streams.commands import Append, Command, Compact, Create, Delete

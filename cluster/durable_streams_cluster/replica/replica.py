@@ -2,14 +2,14 @@
 
 from collections.abc import Callable
 
-from durable_streams_cluster.ids import GroupId, NodeId
+from durable_streams_cluster.common.ids import GroupId, NodeId
 from durable_streams_cluster.raft import AppendReply, Settings
-from durable_streams_cluster.replica.barriers import Barrier
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.effects import Effects
-from durable_streams_cluster.replica.exchange import PROMISES, PeerMessage
 from durable_streams_cluster.replica.group import Group
-from durable_streams_cluster.replica.place import Place
+from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.messages import PROMISES, PeerMessage
+from durable_streams_cluster.replica.read_barrier import Barrier
 from durable_streams_cluster.storage.kv import KvView, WriteBatch
 from durable_streams_cluster.streams.commands import Command
 

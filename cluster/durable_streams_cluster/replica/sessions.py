@@ -10,7 +10,7 @@ with its connection. Sent again, 4 would be taken for a duplicate, and nobody wo
 
 from itertools import takewhile
 
-from durable_streams_cluster.ids import Index
+from durable_streams_cluster.common.ids import Index
 from durable_streams_cluster.storage.codecs import Session
 
 MAX_ORIGINS = 1024

@@ -12,17 +12,16 @@ from collections.abc import Collection
 
 import msgspec
 
-from durable_streams_cluster.errors import CorruptData
-from durable_streams_cluster.ids import GroupId, Index, NodeId, Term
-from durable_streams_cluster.limits import KIB, MIB
+from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.raft import EntryId, Membership
-from durable_streams_cluster.replica.exchange import ChunkTaken, SnapshotChunk
+from durable_streams_cluster.replica.messages import ChunkTaken, SnapshotChunk
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, Installs, Session
-from durable_streams_cluster.storage.export import Export, Pair, is_of_group, pairs_crc
 from durable_streams_cluster.storage.kv import Family, KvView, WriteBatch
+from durable_streams_cluster.storage.snapshot import Export, Pair, Sweep, is_of_group, pairs_crc
 from durable_streams_cluster.storage.stream_reader import StreamReader
-from durable_streams_cluster.storage.sweep import Sweep
 
 CHUNK_BYTES = 256 * KIB
 CHUNK_PAIRS = 250

@@ -12,13 +12,13 @@ from zlib import crc32
 
 import msgspec
 
-from durable_streams_cluster.errors import CorruptData
-from durable_streams_cluster.ids import Index, Term
+from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.raft import Entry, EntryKind, HardState, Membership, entry_crc
-from durable_streams_cluster.streams.accounts import Account
 from durable_streams_cluster.streams.commands import Command
-from durable_streams_cluster.streams.meta import StreamMeta
+from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.producers import ProducerState
+from durable_streams_cluster.streams.usage import Account
 from durable_streams_cluster.streams.view import GroupState, Record
 
 FORMAT = 1

@@ -24,8 +24,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Self
 
-from durable_streams_cluster.errors import CorruptData, DataDirLocked, StorageError
-from durable_streams_cluster.storage import faults
+from durable_streams_cluster.common.errors import CorruptData, DataDirLocked, StorageError
+from durable_streams_cluster.storage import io_errors
 
 FORMATS: Final = (1, 2, 3, 4)
 """Those that this version reads; a directory begins with the first."""
@@ -288,5 +288,5 @@ def _explain(path: Path, error: OSError) -> str:
                 "user write there, or name another one with --data-dir."
             )
         case _:
-            advice = faults.NO_ROOM if faults.is_full(error) else faults.UNREADABLE
+            advice = io_errors.NO_ROOM if io_errors.is_full(error) else io_errors.UNREADABLE
             return f"the data directory {path} cannot be used: {error}. {advice}"

@@ -15,8 +15,8 @@ from typing import Final
 
 import msgspec
 
-from durable_streams_cluster.errors import ConfigError, CorruptData, StorageError
-from durable_streams_cluster.ids import NodeId
+from durable_streams_cluster.common.errors import ConfigError, CorruptData, StorageError
+from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member, Membership
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.data_dir import write_file

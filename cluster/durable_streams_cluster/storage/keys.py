@@ -39,8 +39,8 @@ from hashlib import blake2b
 from struct import Struct
 from typing import Any
 
-from durable_streams_cluster.errors import CorruptData
-from durable_streams_cluster.streams.meta import StreamRef
+from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.streams.metadata import StreamRef
 
 SLOTS = 16384
 

@@ -1,7 +1,7 @@
 """The small port between what is stored and what stores it: two families of ordered keys, batches as plain data.
 
 A ``WriteBatch`` is atomic. ``write`` makes it visible at once and durable only after a ``sync`` that began later
-(DESIGN: Syncing). Both stores keep the same contract; ``tests/storage/test_kv_contract.py`` runs it on each.
+(DESIGN: Syncing). Both stores keep the same contract; ``tests/cluster/storage/test_kv_contract.py`` runs it on each.
 """
 
 from collections.abc import Iterator

@@ -4,7 +4,7 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final
 
-from durable_streams_cluster.errors import StorageError
+from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.storage.kv import Delete, DeleteRange, Family, Put, WriteBatch
 
 _BLOCK: Final = 512

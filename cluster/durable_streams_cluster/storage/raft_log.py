@@ -1,7 +1,7 @@
 """Entries and hard state of one group on a ``Kv``: what the Raft core reads back, and what a turn stages."""
 
-from durable_streams_cluster.errors import CorruptData
-from durable_streams_cluster.ids import GroupId, Index, Term
+from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.common.ids import GroupId, Index, Term
 from durable_streams_cluster.raft import Entry, HardState, Ready
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import Family, KvView, WriteBatch

@@ -6,14 +6,14 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import NamedTuple, TypeVar
 
-from durable_streams_cluster.ids import GroupId
-from durable_streams_cluster.limits import MAX_ENTRY_BYTES
+from durable_streams_cluster.common.ids import GroupId
+from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, Installs
 from durable_streams_cluster.storage.kv import Family, KvView
-from durable_streams_cluster.streams.accounts import NOTHING, Account
-from durable_streams_cluster.streams.meta import StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
+from durable_streams_cluster.streams.usage import NOTHING, Account
 from durable_streams_cluster.streams.view import GroupState, Record
 
 CACHED = 20_000

@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from durable_streams_cluster.streams.commands import Compact, Stamp
-from durable_streams_cluster.streams.meta import Base, Draft, StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import Base, Draft, StreamMeta, StreamRef
 from durable_streams_cluster.streams.view import (
     DropRecords,
     DropUnnamed,

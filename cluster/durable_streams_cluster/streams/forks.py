@@ -4,10 +4,10 @@ from collections.abc import Generator
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.limits import MAX_FORK_DEPTH, MAX_FORKS_PER_STREAM
-from durable_streams_cluster.streams import compaction, json_mode, reading, retention
+from durable_streams_cluster.common.limits import MAX_FORK_DEPTH, MAX_FORKS_PER_STREAM
+from durable_streams_cluster.streams import compaction, json_mode, read, retention
 from durable_streams_cluster.streams.commands import REACHES, Branch, Fork
-from durable_streams_cluster.streams.meta import Era, Parent, StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import Era, Parent, StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import ForkRefused
 from durable_streams_cluster.streams.view import DropStream, MoveExpiry, PutGroup, PutMeta, StreamView, Wake, Write
 
@@ -36,7 +36,7 @@ def branch_point(
     if knows and known is not None and (known.stream, known.anchor) == (ref.id, anchor):
         cut = known.cut
     else:
-        following = next(reading.records(view, ref, source, anchor), None)
+        following = next(read.records(view, ref, source, anchor), None)
         if following is None:
             return ForkRefused(SUB_OFFSET_FIELD, "there is no data past the fork offset")
         # The append that follows, and not those that were stored together with it.
@@ -52,16 +52,16 @@ def anchor_of(view: StreamView, ref: StreamRef, source: StreamMeta, fork: Fork) 
     """The position (bytes) of ``fork.offset`` in the source's view, or why nothing can begin there."""
     anchor = source.tail
     if fork.offset is not None:
-        match reading.locate(view, ref, source, fork.offset):
-            case reading.Place.BOUNDARY:
+        match read.locate(view, ref, source, fork.offset):
+            case read.Place.BOUNDARY:
                 anchor = fork.offset.position
-            case reading.Place.BEYOND_TAIL:
+            case read.Place.BEYOND_TAIL:
                 return ForkRefused(OFFSET_FIELD, "lies beyond the source's tail")
-            case reading.Place.GONE:
+            case read.Place.GONE:
                 return ForkRefused(OFFSET_FIELD, "is not an offset of the source as it stands")
-            case reading.Place.INSIDE:
+            case read.Place.INSIDE:
                 return ForkRefused(OFFSET_FIELD, "is not the end of an append of the source")
-    if (anchor or fork.sub_offset) and anchor < reading.compacted(view, ref, source):
+    if (anchor or fork.sub_offset) and anchor < read.compacted(view, ref, source):
         return ForkRefused(OFFSET_FIELD, "lies where the source was compacted: it is not known what was there")
     return anchor
 

@@ -5,7 +5,7 @@ The order of fields is the stored format: add only at the end, with a default.
 
 import msgspec
 
-from durable_streams_cluster.limits import PRODUCER_WINDOW
+from durable_streams_cluster.common.limits import PRODUCER_WINDOW
 from durable_streams_cluster.streams.commands import Producer
 from durable_streams_cluster.streams.outcomes import ProducerBadStart, ProducerFenced, ProducerGap
 

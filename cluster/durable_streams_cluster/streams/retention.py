@@ -9,8 +9,8 @@ from collections.abc import Generator
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams import compaction, reading
-from durable_streams_cluster.streams.meta import Gap, StreamMeta, StreamRef
+from durable_streams_cluster.streams import compaction, read
+from durable_streams_cluster.streams.metadata import Gap, StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import MAX_PART
 from durable_streams_cluster.streams.view import DropRecords, History, PutMeta, StreamView, Write
 
@@ -34,7 +34,7 @@ def limit(meta: StreamMeta) -> int:
 
 def trim(view: StreamView, ref: StreamRef, meta: StreamMeta, before: int) -> tuple[Write, ...]:
     """Move the head to ``before`` (bytes), if that is an end of an append ahead of it, and free what nobody needs."""
-    if not meta.head < before <= meta.tail or not reading.is_boundary(view, ref, meta, before):
+    if not meta.head < before <= meta.tail or not read.is_boundary(view, ref, meta, before):
         return ()
     return put_freed(ref, replace(meta, head=before))
 
@@ -115,7 +115,7 @@ def last_begins(view: History, ref: StreamRef, meta: StreamMeta) -> int:
 
 def _last_end(view: History, ref: StreamRef, meta: StreamMeta, position: int) -> int:
     """The last end of an append at or before ``position`` (bytes), inherited ones too; 0 when there is none."""
-    for piece in reversed(reading.segments(view, ref, meta)):
+    for piece in reversed(read.segments(view, ref, meta)):
         if piece.hi <= position:
             return piece.hi
         if piece.lo < position:
@@ -126,7 +126,7 @@ def _last_end(view: History, ref: StreamRef, meta: StreamMeta, position: int) ->
 
 def _append_at(view: History, ref: StreamRef, meta: StreamMeta, position: int) -> tuple[int, int, int]:
     """The append that holds the byte behind ``position``: its start and end (bytes), and its time (cluster ms)."""
-    for piece in reading.segments(view, ref, meta):
+    for piece in read.segments(view, ref, meta):
         if piece.lo <= position < piece.hi:
             if piece.base is not None:  # It goes as a whole.
                 return piece.lo, piece.hi, piece.base.stored_ms

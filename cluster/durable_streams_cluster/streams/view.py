@@ -7,7 +7,7 @@ from typing import Protocol
 
 import msgspec
 
-from durable_streams_cluster.streams.meta import StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
 
 

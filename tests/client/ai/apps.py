@@ -9,7 +9,7 @@ import httpx
 from fastapi import FastAPI
 
 from durable_streams_client import Client
-from tests.server import LOOPBACK, Server
+from tests.support.server_process import LOOPBACK, Server
 
 Script = Callable[[Client, str], Awaitable[None]]
 

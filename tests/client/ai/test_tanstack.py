@@ -11,10 +11,10 @@ from starlette.responses import Response
 from durable_streams_client import Client
 from durable_streams_client.ai import ChatSessions
 from durable_streams_client.ai.tanstack import fold, message_echo_chunks, sanitize_chunk
-from durable_streams_client.ai.writing import STOP
+from durable_streams_client.ai.writer import STOP
 from durable_streams_client.errors import PermissionDeniedError
 from tests.client.ai.apps import Answer, page, play
-from tests.server import Server, running_server
+from tests.support.server_process import Server, running_server
 
 RUN = {"threadId": "t", "runId": "r"}
 BEGIN = ({"type": "RUN_STARTED", **RUN}, {"type": "TEXT_MESSAGE_START", "messageId": "a", "role": "assistant"})
@@ -150,7 +150,7 @@ def test_an_answer_goes_on_where_its_stream_cannot_be_read(server: Server, monke
         tried.set()
         raise PermissionDeniedError("this token may only append")
 
-    monkeypatch.setattr("durable_streams_client.ai.writing._until_stopped", refused)
+    monkeypatch.setattr("durable_streams_client.ai.writer._until_stopped", refused)
 
     async def script(client: Client, chat: str) -> None:
         answer = Answer()

@@ -12,7 +12,7 @@ from starlette.responses import Response
 from durable_streams_client import Client
 from durable_streams_client.ai import UIMessageStreams
 from tests.client.ai.apps import Answer, messages, page, play
-from tests.server import Server, running_server
+from tests.support.server_process import Server, running_server
 
 READ = "/streams"
 

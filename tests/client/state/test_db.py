@@ -18,10 +18,10 @@ from durable_streams_client.state import (
     StateSchema,
     StreamDB,
 )
-from durable_streams_client.stream import Stream
+from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import Page
-from tests.access.making import looped
-from tests.runtime.served import served
+from tests.cluster.auth.factories import looped
+from tests.cluster.grpc_api.harness import served
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ import re
 import subprocess
 import sys
 
-from tests.server import ROOT, clean_environment, running_server
+from tests.support.server_process import ROOT, clean_environment, running_server
 
 
 def test_the_program_on_the_page() -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from durable_streams_client.state import Collection, RowChange, StateSchema
 from durable_streams_client.state.sync import StreamDB
 from durable_streams_client.sync import Client
-from tests.server import running_server
+from tests.support.server_process import running_server
 
 
 @dataclass(frozen=True)

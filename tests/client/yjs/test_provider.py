@@ -12,12 +12,12 @@ import pytest
 from pycrdt import Awareness, Doc, Text, UndoManager
 
 from durable_streams_client.errors import ClientClosedError, StreamNotFoundError, UnavailableError
-from durable_streams_client.http_transport import HttpTransport
+from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.yjs import YjsDocument, YjsProvider
 from durable_streams_client.yjs import provider as module
-from tests import server
-from tests.access.making import looped
-from tests.server import Server, running, running_server
+from tests.cluster.auth.factories import looped
+from tests.support import server_process
+from tests.support.server_process import Server, running, running_server
 
 _names = map("doc-{}".format, count())
 
@@ -55,7 +55,7 @@ async def stored(url: str, name: str) -> str:
 
 
 async def until(holds: Callable[[], bool]) -> None:
-    await asyncio.to_thread(server.until, holds, "it is never so")
+    await asyncio.to_thread(server_process.until, holds, "it is never so")
 
 
 def test_all_that_is_written_is_everybodys(url: str) -> None:

@@ -1,0 +1,65 @@
+"""python -m benchmarks.scale: whether the design holds when it grows.
+
+Many streams, many readers, a long time, bad links and disks, one large stream: the second table of
+benchmarks/README.md. Each row starts nodes of its own, on loopback or in network namespaces. All of them take two
+hours; --share 0.1 makes what is large or long a tenth. Exit code 1 when a target is missed.
+"""
+
+import argparse
+import datetime
+import json
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from benchmarks.scale import degraded, fanout, gateway_workers, idle_readers, large_stream, many_streams, sustained
+from benchmarks.scale.results import Lines
+from benchmarks.suite.cases import Figures, Row, verdicts
+from benchmarks.suite.report import markdown
+from benchmarks.suite.run import CACHE, allow_files, calls_s, sync_ms
+
+Measure = Callable[[Path, Path, float], Lines]
+"""Given a folder for data, one for plots and the like, and how much of the whole is wanted (1.0: all)."""
+ROWS: dict[str, Measure] = {
+    "1": many_streams.measure,
+    "2": idle_readers.measure,
+    "3": fanout.measure,
+    "4": sustained.measure,
+    "5": degraded.measure,
+    "6": gateway_workers.measure,
+    "7": large_stream.measure,
+}
+
+
+def arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.scale", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--rows", nargs="+", choices=list(ROWS), default=list(ROWS), help="only these (default all)")
+    parser.add_argument("--share", type=float, default=1.0, help="how much of each row's size or time (default 1)")
+    parser.add_argument("--out", type=Path, help="where figures and plots go (default .cache/bench/TIME-growth)")
+    return parser.parse_args()
+
+
+def main() -> int:
+    options = arguments()
+    allow_files()
+    place: Path = options.out or CACHE / f"{datetime.datetime.now(datetime.UTC):%Y%m%dT%H%M%SZ}-growth"
+    place.mkdir(parents=True, exist_ok=True)
+    rows, found, judged = list[Row](), dict[str, dict[str, list[Figures]]](), {}
+    begun = time.monotonic()
+    for number in options.rows:
+        with tempfile.TemporaryDirectory(prefix="data-", dir=place) as scratch:
+            machine = f"{sync_ms(Path(scratch)):.2f} ms a sync, {calls_s():.2f} s for a million objects and calls"
+            print(f"row {number}: {machine}", file=sys.stderr, flush=True)
+            for row, figures in ROWS[number](Path(scratch), place, options.share):
+                rows.append(row)
+                found[row.number] = {name: [each] for name, each in figures.items()}
+                judged[row.number] = verdicts(row, figures)
+                print(f"  {row.number}: {row.title}: {dict(figures)} {row.unit}", file=sys.stderr, flush=True)
+    (place / "figures.json").write_text(json.dumps(found, indent=1) + "\n")
+    print(markdown(rows, found, judged))
+    print(f"\n{time.monotonic() - begun:.0f} s; figures and plots are in {place}")
+    return int(any(not verdict.met for each in judged.values() for verdict in each))

@@ -1,0 +1,215 @@
+"""python -m benchmarks.scenarios.yjs: how soon documents open, whom merging delays, when cursors are seen.
+
+Nodes with default settings. A document of a hundred thousand updates and ten megabytes is written, merged, and opened
+by the official library; meanwhile somebody appends to another stream. Then people come, each a connection that listens
+and one that speaks. Prints a line of JSON; exit code 1 when a bound is broken.
+"""
+
+import argparse
+import asyncio
+import contextlib
+import http.client
+import json
+import os
+import re
+import statistics
+import sys
+import time
+from base64 import b64decode
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from durable_streams_client import Client
+from durable_streams_client._internal import lib0 as frames
+from durable_streams_cluster.features.yjs.update_codec import TEXT, Piece, write
+from tests.support import npm
+from tests.support.cluster_process import running_cluster
+from tests.support.server_process import LOOPBACK, running_server
+
+OPEN_MS, STALL_MS, SEEN_MS, CORE = 1000, 50, 200, 0.2
+"""Until a document is open; what an append elsewhere waits for it; until all see a cursor; what a thousand take."""
+UPDATES, LINE = 100_000, 80
+SCRIPT = Path(__file__).parent / "yjs_open.mjs"
+DOC = "/v1/yjs/bench/docs/plan"
+CALM_S = 20.0
+"""After so long the document is merged, and nothing more happens to it."""
+SAID = re.compile(rb"\[([0-9.]+)\]")
+
+
+def quantile(values: Sequence[float], share: float) -> float:
+    """The value that so many are below."""
+    return sorted(values)[int(len(values) * share)]
+
+
+# ------------------------------------------------------------------------------------------------------------ documents
+
+
+def updates(count: int) -> Iterator[bytes]:
+    """Of somebody who writes lines below a hundred headings in turn, as browsers write them down."""
+    ends: list[tuple[int, int] | None] = [None] * 100
+    for number in range(count):
+        text, clock, at = f"{number:0{LINE}}\n", number * (LINE + 1), number // 20 % len(ends)
+        # Each heading is a text of its own.
+        within = b"" if ends[at] else b"\1" + frames.frame(f"text{at}".encode())
+        piece = Piece(1, clock, len(text), TEXT, text, ends[at], within=within)
+        ends[at] = 1, clock + LINE
+        yield b"\1\1\1" + frames.number(clock) + write(piece) + b"\0"
+
+
+def fill(port: int, count: int) -> None:
+    """Store them, a hundred at a time."""
+    connection = http.client.HTTPConnection(LOOPBACK, port, timeout=60)
+    connection.request("PUT", DOC)
+    connection.getresponse().read()
+    body = b""
+    for number, update in enumerate(updates(count), 1):
+        body += frames.frame(update)
+        if number % 100 == 0:
+            connection.request("POST", DOC, body)
+            answer = connection.getresponse()
+            assert answer.status == 204, answer.read()
+            answer.read()
+            body = b""
+    connection.close()
+
+
+async def document(http_port: int, grpc_port: int, count: int) -> dict[str, float]:
+    """Write and open it."""
+    waited = list[float]()
+    async with Client(f"{LOOPBACK}:{grpc_port}") as client:
+        stream = client.stream("other", content_type="text/plain")
+        await stream.create()
+
+        async def append() -> None:
+            while True:
+                begun = time.perf_counter()
+                await stream.append("x")
+                waited.append((time.perf_counter() - begun) * 1000)
+                await asyncio.sleep(0.005)
+
+        appending = asyncio.create_task(append())
+        await asyncio.sleep(CALM_S / 2)
+        before = list(waited)
+        await asyncio.to_thread(fill, http_port, count)
+        waited.clear()
+        await asyncio.sleep(CALM_S)  # It is merged once more, and nobody writes it.
+        appending.cancel()
+    opened = []
+    for _ in range(5):
+        said = await asyncio.to_thread(npm.run_script, SCRIPT, [f"http://{LOOPBACK}:{http_port}/v1/yjs/bench", "plan"])
+        found = json.loads(said)
+        assert found["size"] == count * (LINE + 1)
+        opened.append(found["ms"])
+    return {"open_ms": statistics.median(opened), "stall_ms": max(waited) - max(before), "before_ms": max(before)}
+
+
+# -------------------------------------------------------------------------------------------------------------- cursors
+
+
+class Person:
+    """Listens on one connection, and says the time on the other."""
+
+    def __init__(self, port: int) -> None:
+        self._port = port
+        self.late = list[float]()
+
+    async def come(self) -> None:
+        self._heard, self._ask = await asyncio.open_connection(LOOPBACK, self._port, limit=1 << 22)
+        self._ask.write(f"GET {DOC}?awareness=default&offset=now&live=sse HTTP/1.1\r\nhost: x\r\n\r\n".encode())
+        await self._heard.readuntil(b"\r\n\r\n")
+        self._answers, self._saying = await asyncio.open_connection(LOOPBACK, self._port)
+
+    async def listen(self) -> None:
+        """For ever; how late each word came, in milliseconds."""
+        while line := await self._heard.readline():
+            if line.startswith(b"data:") and line[5:6] != b"{":
+                now = time.monotonic()
+                said = SAID.findall(b64decode(line[5:].strip()))
+                self.late += [(now - float(when)) * 1000 for when in said]
+
+    async def say(self) -> None:
+        """Where the cursor is: as much as that takes."""
+        words = f"[{time.monotonic()}]{'x' * 150}"
+        head = f"POST {DOC}?awareness=default HTTP/1.1\r\nhost: x\r\ncontent-length: {len(words)}\r\n\r\n"
+        while True:
+            try:
+                self._saying.write((head + words).encode())
+                await self._answers.readuntil(b"\r\n\r\n")
+            except (OSError, asyncio.IncompleteReadError):  # It was not used for some seconds.
+                self._answers, self._saying = await asyncio.open_connection(LOOPBACK, self._port)
+            else:
+                return
+
+
+async def cursors(
+    ports: Sequence[int], count: int, every_s: float, seconds: float, pid: int
+) -> tuple[list[float], float]:
+    """So many people, each of whom says something so often.
+
+    How late the others heard it, in milliseconds; and how much of a core the process ``pid`` took for it.
+    """
+    people = [Person(ports[number % len(ports)]) for number in range(count)]
+    for person in people:
+        await person.come()
+    listening = [asyncio.create_task(person.listen()) for person in people]
+
+    async def speak(person: Person, first_s: float) -> None:
+        await asyncio.sleep(first_s)
+        while True:
+            await person.say()
+            await asyncio.sleep(every_s)
+
+    taken, begun = cpu_s(pid), time.monotonic()
+    speaking = [asyncio.create_task(speak(person, every_s * at / count)) for at, person in enumerate(people)]
+    await asyncio.sleep(seconds)
+    cores = (cpu_s(pid) - taken) / (time.monotonic() - begun)
+    for task in speaking + listening:
+        task.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.gather(*speaking, *listening)
+    return [each for person in people for each in person.late], cores
+
+
+def cpu_s(pid: int) -> float:
+    """Processor time that a process took."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def create(port: int) -> None:
+    """The document, if it is not there."""
+    connection = http.client.HTTPConnection(LOOPBACK, port)
+    connection.request("PUT", DOC)
+    connection.getresponse().read()
+    connection.close()
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.scenarios.yjs", description=__doc__)
+    parser.add_argument("--updates", type=int, default=UPDATES, help=f"of the document (default {UPDATES})")
+    options = parser.parse_args()
+    with running_server() as server:
+        found = asyncio.run(document(server.ports["http"], server.ports["grpc"], options.updates))
+        assert server.process is not None
+        # Clients renew what they say every 15 seconds.
+        playing = cursors([server.ports["http"]], 1000, 15.0, 20.0, server.process.pid)
+        heard, found["thousand_cores"] = asyncio.run(playing)
+        found["thousand_p99_ms"] = quantile(heard, 0.99)
+    with running_cluster() as cluster:
+        ports = [int(url.rpartition(":")[2]) for url in cluster.urls]
+        create(ports[0])
+        heard, _ = asyncio.run(cursors(ports, 200, 2.0, 20.0, cluster.pids["n1"]))
+        found |= {"seen_p50_ms": quantile(heard, 0.5), "seen_p99_ms": quantile(heard, 0.99), "heard": len(heard)}
+    print(json.dumps({name: round(value, 2) for name, value in found.items()}))
+    broken = [
+        f"{found['open_ms']:.0f} ms until it is open" if found["open_ms"] >= OPEN_MS else "",
+        f"an append waited {found['stall_ms']:.0f} ms more" if found["stall_ms"] > STALL_MS else "",
+        f"{found['seen_p99_ms']:.0f} ms until a cursor is seen" if found["seen_p99_ms"] > SEEN_MS else "",
+        f"{found['thousand_cores']:.2f} cores for a thousand cursors" if found["thousand_cores"] >= CORE else "",
+    ]
+    print("KEPT" if not any(broken) else f"BROKEN: {'; '.join(filter(None, broken))}")
+    return int(any(broken))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

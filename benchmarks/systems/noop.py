@@ -1,0 +1,30 @@
+"""python -m benchmarks.systems.noop PORT: answers every append at once, and does nothing: what a load can ask for at
+most."""
+
+import asyncio
+import sys
+from typing import cast
+
+import uvloop
+
+ANSWER = b"HTTP/1.1 204 No Content\r\n\r\n"
+
+
+class Nothing(asyncio.Protocol):
+    """One connection."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._transport.write(ANSWER * data.count(b" HTTP/1.1\r\n"))
+
+
+async def main(port: int) -> None:
+    server = await asyncio.get_running_loop().create_server(Nothing, "127.0.0.1", port)
+    print("ready", flush=True)
+    await server.serve_forever()
+
+
+if __name__ == "__main__":
+    uvloop.run(main(int(sys.argv[1])))

@@ -1,0 +1,109 @@
+"""The file of the setting ``auth-file``: read at the start, and again whenever it changes."""
+
+import asyncio
+import http.client
+import logging
+import urllib.request
+from pathlib import Path
+
+from durable_streams_cluster.auth.authenticator import Guard
+from durable_streams_cluster.auth.jwks import Keys
+from durable_streams_cluster.auth.policy import Policy, is_url, parse
+from durable_streams_cluster.common.clock import Clock
+from durable_streams_cluster.common.errors import ConfigError
+
+MOST_BYTES = 16 * 1024 * 1024
+MOST_KEYS_BYTES = 1024 * 1024
+ASK_S = 5.0
+"""An issuer has so long to send its keys."""
+WAITS_S = 1.0
+"""So long is that waited for before the file is looked at again."""
+
+log = logging.getLogger(__name__)
+
+
+class AuthFile:
+    """Keeps a ``Guard`` up to date with a file."""
+
+    def __init__(self, path: str, clock: Clock) -> None:
+        """Read it. Raises ConfigError: it cannot be, or is wrong."""
+        self._path, self._clock = Path(path), clock
+        try:
+            self._text = _read(self._path, MOST_BYTES)
+            self.policy = _parse(self._text)
+        except (OSError, ValueError) as error:
+            raise ConfigError(f"auth-file {path}: {_words(error)}") from None
+        self._keys = Keys(self._load, clock)
+        self.guard = Guard(self.policy, self._keys, clock)
+        self._reading: asyncio.Future[None] | None = None
+        """Keys of issuers."""
+        self.problem = ""
+        """Why what is in the file now does not count; empty: it does."""
+
+    async def look(self) -> None:
+        """Adopt what changed. What is wrong changes nothing, and is said."""
+        try:
+            text = await asyncio.to_thread(_read, self._path, MOST_BYTES)
+            if text != self._text:
+                policy = _parse(text)
+                self._text, self.policy = text, policy
+                self.guard.adopt(policy)
+                log.info("%s has changed, and counts from now on", self._path)
+            self._say("")
+        except (OSError, ValueError) as error:
+            self._say(_words(error))
+        if self._reading is None or self._reading.done():
+            self._reading = asyncio.ensure_future(self._look_at_keys())
+        # An issuer that takes its time must not keep what the file says from counting.
+        await asyncio.wait({self._reading}, timeout=WAITS_S)
+        if self._reading.done():
+            self._reading.result()
+
+    async def _look_at_keys(self) -> None:
+        issuers = [each for each in self.policy.issuers.values() if each.jwks]
+        if any([await self._keys.look(each) for each in issuers]):
+            self.guard.judge_again()
+
+    def _say(self, problem: str) -> None:
+        if problem and problem != self.problem:
+            log.error("%s: %s; what it said before goes on to count", self._path, problem)
+        self.problem = problem
+
+    async def _load(self, where: str) -> bytes:
+        """Keys of an issuer: see ``keys.Read``."""
+        if is_url(where):
+            return await asyncio.to_thread(_ask, where, self._clock)
+        return await asyncio.to_thread(_read, self._path.parent / where, MOST_KEYS_BYTES)
+
+
+def _parse(text: bytes) -> Policy:
+    """Raises ValueError. Empty is what a file is for a moment while an editor writes it: nobody would be let in."""
+    if not text.strip():
+        raise ValueError("it is empty; for nobody to be let in, write [anonymous] and allow = []")
+    return parse(text.decode())
+
+
+def _read(path: Path, most: int) -> bytes:
+    with path.open("rb") as file:
+        text = file.read(most + 1)
+    if len(text) > most:
+        raise ValueError(f"{path} is larger than {most} bytes")
+    return text
+
+
+def _ask(url: str, clock: Clock) -> bytes:
+    request = urllib.request.Request(url, headers={"accept": "application/json"})  # noqa: S310  # policy.parse checks it
+    try:
+        with urllib.request.urlopen(request, timeout=ASK_S) as response:  # noqa: S310
+            found, until_ms = b"", clock.steady_ms() + ASK_S * 1000
+            while len(found) < MOST_KEYS_BYTES and (piece := response.read1(MOST_KEYS_BYTES - len(found))):
+                found += piece
+                if clock.steady_ms() > until_ms:  # The other bound is of each piece.
+                    raise TimeoutError(f"{url} did not send its keys within {ASK_S:g} s")
+            return found
+    except http.client.HTTPException as error:
+        raise OSError(f"{url} does not speak HTTP to its end: {type(error).__name__}") from error
+
+
+def _words(error: Exception) -> str:
+    return error.strerror or str(error) if isinstance(error, OSError) else str(error)

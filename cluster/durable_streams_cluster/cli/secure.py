@@ -1,0 +1,147 @@
+"""``durable-streams secure``: all that a cluster needs to know who asks, and to be believed, in one new folder."""
+
+import argparse
+import os
+import secrets
+import sys
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.config.schema import parse_host
+from durable_streams_cluster.net.pki import Papers, authority, hosts_of, vouched
+
+LOCAL = ("localhost", "127.0.0.1", "::1")
+WILD = "*."
+CA_DAYS, DAYS = 3650, 825
+"""What browsers and systems take of a private authority."""
+
+_DESCRIPTION = """\
+Make a new folder with what a cluster needs so that nobody gets in who should not: certificates, an authority that
+vouches for them, and a key that signs tokens. Nodes then speak TLS, with clients and among themselves, and whoever asks
+for anything needs a token.
+"""
+_EPILOG = """\
+examples:
+  durable-streams secure ./secure
+  durable-streams serve --config ./secure/node.toml
+  durable-streams token mint --auth-file ./secure/auth.toml --read chats/42 --ttl 1h
+
+  durable-streams secure ./secure --host a.example --host b.example --host c.example    # the same folder on each node
+
+Clients believe the nodes with --ca DIR/ca.crt, or when their machines trust that file. Whoever has ca.key can pass for
+a node: keep it elsewhere, for the next certificates. To make those, for the same hosts:
+durable-streams secure DIR --renew.
+
+exit codes: 0 done, 2 bad usage, or the folder is there already
+"""
+_AUTH = """\
+# Who may do what with the streams of this cluster: docs/security.md. A secret, and the same on every node.
+# Changes count within five seconds.
+
+[signing]
+# The first signs tokens, and each is believed. To replace it, add a new one at the end; when every node has the file,
+# put that first; and take the old one out when the last token that it signed has ended.
+keys = ["{key}"]
+
+# What anybody may do, without a token:
+# [anonymous]
+# allow = ["read:public/"]
+"""
+_NODE = """\
+# durable-streams serve --config {folder}/node.toml
+auth-file = "{folder}/auth.toml"
+
+[tls]
+cert = "{folder}/node.crt"
+key = "{folder}/node.key"
+peer-cert = "{folder}/node.crt"
+peer-key = "{folder}/node.key"
+peer-ca = "{folder}/ca.crt"
+"""
+
+
+def run(argv: Sequence[str]) -> int:
+    """Run ``secure ...`` and return the exit code.
+
+    Raises:
+        ConfigError: the folder is there already, or cannot be written.
+        SystemExit: argparse printed help (0) or its complaint (2).
+
+    """
+    options = build().parse_args(list(argv))
+    folder = Path(options.folder).absolute()
+    now = datetime.now(UTC)
+    try:
+        ca = _renewed(folder) if options.renew else _begun(folder, now)
+        hosts = dict.fromkeys([*LOCAL, *options.host, *_hosts_before(folder / "node.crt")])
+        papers = vouched(ca, "durable-streams node", [*hosts], now, timedelta(days=DAYS))
+        _write(folder / "node.key", papers.key, secret=True)
+        _write(folder / "node.crt", papers.certificate)
+    except (OSError, ValueError) as error:
+        words = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else str(error)
+        raise ConfigError(f"nothing is secured: {words}") from None
+    sys.stdout.write(
+        f"written: {options.folder}/ node.toml, auth.toml, node.crt, node.key, ca.crt, ca.key\n"
+        f"next:    durable-streams serve --config {options.folder}/node.toml\n"
+        f"then:    durable-streams token mint --auth-file {options.folder}/auth.toml --read chats/42 --ttl 1h\n"
+    )
+    return 0
+
+
+def build() -> argparse.ArgumentParser:
+    """The parser of the command."""
+    parser = argparse.ArgumentParser(
+        prog="durable-streams secure",
+        description=_DESCRIPTION,
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    parser.add_argument("folder", metavar="DIR", help="a new folder")
+    parser.add_argument(
+        "--host",
+        metavar="HOST",
+        type=_host,
+        action="append",
+        default=[],
+        help="a name or address that nodes are reached by, beside localhost; *.NAME: all just below that; may be given "
+        "more than once",
+    )
+    parser.add_argument("--renew", action="store_true", help="only a new certificate, for the same hosts")
+    return parser
+
+
+def _host(given: str) -> str:
+    try:
+        return WILD * given.startswith(WILD) + parse_host(given.removeprefix(WILD))
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def _begun(folder: Path, now: datetime) -> Papers:
+    folder.mkdir(parents=True, mode=0o700)
+    ca = authority("durable-streams cluster", now, timedelta(days=CA_DAYS))
+    _write(folder / "ca.key", ca.key, secret=True)
+    _write(folder / "ca.crt", ca.certificate)
+    _write(folder / "auth.toml", _AUTH.format(key=secrets.token_hex(32)).encode(), secret=True)
+    _write(folder / "node.toml", _NODE.format(folder=folder).encode())
+    return ca
+
+
+def _hosts_before(certificate: Path) -> list[str]:
+    return hosts_of(certificate.read_bytes()) if certificate.exists() else []
+
+
+def _renewed(folder: Path) -> Papers:
+    return Papers((folder / "ca.crt").read_bytes(), (folder / "ca.key").read_bytes())
+
+
+def _write(path: Path, text: bytes, *, secret: bool = False) -> None:
+    """In one step: a node that runs may read it at any moment."""
+    new = path.with_name(path.name + ".new")
+    handle = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600 if secret else 0o644)
+    with open(handle, "wb") as file:
+        file.write(text)
+    new.replace(path)

@@ -1,1 +1,0 @@
-"""Documents of Yjs: what the bytes of their updates mean. Merging is done in a process of its own."""

@@ -1,0 +1,91 @@
+"""``GET ...?view=state``: what the change events of a stream come to (Durable State), instead of all that happened.
+
+A superset of the protocol: an array of events, one for each row, and the offset from which a reader goes on.
+"""
+
+import asyncio
+
+from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.interface import From, OffsetGone, Page, ReadRejected, Streams
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.features.state.materialize import Folded, TooWide
+from durable_streams_cluster.http_api import caching, responses
+from durable_streams_cluster.http_api.headers import COMMON
+from durable_streams_cluster.http_api.requests import ReadRequest
+from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.streams.offsets import Offset
+
+MOST_BYTES = 8 * MIB
+"""Of history, which is read for each such request, and takes some seven times as much memory."""
+
+
+SLICE_ROWS = 500
+"""Written down before others get their turn."""
+AT_A_TIME = 2
+"""Each holds its rows, and takes its part of the processor."""
+
+
+class States:
+    """Answers such requests."""
+
+    def __init__(self, streams: Streams, crowd: Crowd) -> None:
+        self._streams = streams
+        self._crowd = crowd
+        self._turns = asyncio.Semaphore(AT_A_TIME)
+
+    async def read(self, path: str, request: ReadRequest) -> Response:
+        """The rows at the offset that is asked for, else at the end. Raises BadRequest, ClusterError."""
+        until = request.at if isinstance(request.at, Offset) else None
+        if until is not None:
+            there = await self._streams.read(path, until, 1)
+            if not isinstance(there, Page):
+                return responses.of_read(there)
+        async with self._turns:
+            found = await self._fold(path, until)
+            if isinstance(found, OffsetGone):  # The stream was trimmed while it was read.
+                found = await self._fold(path, until)
+        if not isinstance(found, tuple):
+            return responses.of_read(found)
+        rows, page = found
+        events = list[bytes]()
+        for event in rows.events():
+            events.append(event)
+            if len(events) % SLICE_ROWS == 0:
+                await asyncio.sleep(0)
+        body = b"[%b]" % b",".join(events)
+        self._crowd.check(len(body))
+        at = until if until is not None and until.position < page.next.position else page.next
+        headers = [*COMMON, responses.next_offset(at), (b"cache-control", caching.NO_STORE)]
+        if at == page.next:
+            headers += [responses.UP_TO_DATE] * page.up_to_date + [responses.CLOSED] * page.closed
+        headers.append((b"content-type", page.content_type.encode()))
+        return Response(200, headers, body)
+
+    async def _fold(self, path: str, until: Offset | None) -> tuple[Folded, Page] | ReadRejected:
+        """The rows, and the last page that they are of."""
+        at: Offset | From = From.START
+        rows, size = Folded(), 0
+        while True:
+            page = await self._streams.read(path, at, self._crowd.page_bytes(), fresh=not size)
+            if not isinstance(page, Page):
+                return page
+            if not page.is_json:
+                raise BadRequest("view", f"is of JSON, and the stream holds {page.content_type}")
+            if until is not None and until.position < page.compacted:
+                raise BadRequest("offset", "lies where the stream was compacted: what its rows were there is not known")
+            for record in page.records:
+                for end, body in zip(record.ends, record.appends, strict=True):
+                    if until is not None and end > until.position:
+                        return rows, page
+                    try:
+                        for _ in rows.take(body):
+                            await asyncio.sleep(0)
+                    except TooWide as error:
+                        raise BadRequest("view", f"is not possible: {error}") from None
+            if page.up_to_date or (until is not None and page.next.position >= until.position):
+                return rows, page
+            at, size = page.next, size + page.size
+            if size > MOST_BYTES:
+                why = f"takes more than {MOST_BYTES // MIB} MiB of history: let nodes compact it (compact-state)"
+                raise BadRequest("view", why, "too_large")

@@ -1,0 +1,92 @@
+"""Who makes a call over gRPC, asked anew when what was found does not hold any more: a call may last for days.
+
+What a call over gRPC shows of who makes it: a token in its metadata, and the certificate of its connection.
+"""
+
+import asyncio
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from grpc.aio import ServicerContext
+
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.auth.authenticator import Guard, Shown
+from durable_streams_cluster.auth.jwt_verifier import LEEWAY_S
+from durable_streams_cluster.auth.principal import ANYONE, Principal
+from durable_streams_cluster.common.clock import Clock
+
+
+class Caller:
+    """Of one call."""
+
+    __slots__ = ("_clock", "_found", "_guard", "_shown")
+
+    def __init__(self, guard: Guard | None, clock: Clock, shown: Shown) -> None:
+        """``guard``: None: nobody is asked who they are."""
+        self._guard = guard
+        self._clock = clock
+        self._shown = shown
+        self._found: Principal | None = None
+
+    async def who(self) -> Principal:
+        """Raises Unauthenticated, Unavailable."""
+        if self._guard is None:
+            return ANYONE
+        found = self._found
+        if found is None or not found.holds(self._clock.wall_ms()):
+            found = self._found = await self._guard.identify(self._shown)
+        return found
+
+    async def asks(self, appended: int = 0) -> Principal:
+        """The same, of one more request that appends so many bytes. Raises Overloaded, too: it comes too early."""
+        who = await self.who()
+        if self._guard is not None:
+            who.spend(self._clock.steady_ms, requests=1, appended=appended)
+        return who
+
+    @contextmanager
+    def until_it_ends(self, who: Principal, end: Callable[[], None]) -> Iterator[None]:
+        """Call ``end`` when what was shown is over by its own word: a little before it is refused, for clocks differ.
+
+        So a client that has got another token meanwhile makes its call anew, and nothing of it is refused.
+        """
+        left_s = who.left_ms(self._clock.wall_ms()) / 1000
+        if left_s > LEEWAY_S:  # Who has no other one by then is let be until it is over.
+            left_s -= LEEWAY_S
+        ending = asyncio.get_running_loop().call_later(left_s, end) if left_s < math.inf else None
+        try:
+            yield
+        finally:
+            if ending is not None:
+                ending.cancel()
+
+
+AUTHORIZATION = "authorization"
+_NAMES = ("x509_common_name", "x509_subject_alternative_name")
+
+
+class Callers:
+    """Of one node."""
+
+    def __init__(self, guard: Guard | None, clock: Clock) -> None:
+        """``guard``: None: nobody is asked who they are."""
+        self._guard = guard
+        self._clock = clock
+
+    def of(self, context: ServicerContext[Any, Any]) -> Caller:
+        """Who makes this call; found out when it is asked for. Raises BadRequest: it shows what is not understood."""
+        return Caller(self._guard, self._clock, Shown() if self._guard is None else _shown(context))
+
+
+def _shown(context: ServicerContext[Any, Any]) -> Shown:
+    found = context.auth_context()
+    names = tuple(each.decode("utf-8", "replace") for name in _NAMES for each in found.get(name, ()))
+    given = dict(context.invocation_metadata() or ()).get(AUTHORIZATION)
+    if given is None:
+        return Shown(None, names)
+    scheme, _, token = str(given).partition(" ")
+    if scheme.lower() != "bearer":
+        raise BadRequest(AUTHORIZATION, "must be 'Bearer' and a token")
+    return Shown(token.strip(), names)

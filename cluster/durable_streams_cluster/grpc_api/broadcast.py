@@ -1,0 +1,46 @@
+"""The call by which a gateway hears what is said beside the log, and says what its clients do (``Share``)."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from durable_streams_cluster.transport.broadcast import Gathered, Spreading
+from durable_streams_proto.v1 import streams_pb2 as pb
+
+MOST_WAITING = 64
+"""Messages; a gateway that takes less loses what is older."""
+
+
+class Sharing:
+    """One call."""
+
+    def __init__(self, spreading: Spreading) -> None:
+        self._spreading = spreading
+        self._waiting: asyncio.Queue[pb.Said | None] = asyncio.Queue()
+
+    def end(self) -> None:
+        """It is over; the gateway calls another node."""
+        self._waiting.put_nowait(None)
+
+    async def run(self, read: Callable[[], Awaitable[object]], write: Callable[[pb.Said], Awaitable[None]]) -> None:
+        """Until either side ends it."""
+        self._spreading.join(self, Gathered(self._hand_on).add)
+        listening = asyncio.ensure_future(self._listen(read))
+        try:
+            while (said := await self._waiting.get()) is not None:
+                await write(said)
+        finally:
+            self._spreading.leave(self)
+            listening.cancel()
+
+    async def _listen(self, read: Callable[[], Awaitable[object]]) -> None:
+        try:
+            while isinstance(said := await read(), pb.Said):
+                for each in said.words:
+                    self._spreading.say(self, each.where, each.words)
+        finally:
+            self.end()
+
+    def _hand_on(self, said: list[tuple[str, bytes]]) -> None:
+        while self._waiting.qsize() >= MOST_WAITING:
+            self._waiting.get_nowait()
+        self._waiting.put_nowait(pb.Said(words=[pb.Words(where=where, words=words) for where, words in said]))

@@ -1,0 +1,286 @@
+"""Requests of the service ``Streams`` to ``api.Streams``, in the same words and with the same rules as over HTTP."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, TypeVar
+
+from durable_streams_cluster.api import validation
+from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.future import Answer
+from durable_streams_cluster.api.interface import Control, Controls, Described, Page, Streams, type_of_fork
+from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
+from durable_streams_cluster.auth.authenticator import Guard
+from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.grpc_api import codec as wire
+from durable_streams_cluster.grpc_api.auth import Caller
+from durable_streams_cluster.grpc_api.broadcast import Sharing
+from durable_streams_cluster.grpc_api.errors import rejected, unread
+from durable_streams_cluster.grpc_api.follow import Follows
+from durable_streams_cluster.grpc_api.write import Asked, Failed, Writing
+from durable_streams_cluster.membership.topology import Whereabouts
+from durable_streams_cluster.streams.commands import Append, Command, Create, Delete
+from durable_streams_cluster.streams.outcomes import Appended, StreamClosed, TypeMismatch
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.transport.broadcast import Spreading
+from durable_streams_proto.v1 import streams_pb2 as pb
+
+if TYPE_CHECKING:
+    from durable_streams_cluster.telemetry.otel import Traces
+
+DECODED_HERE = 256 * KIB
+"""Bytes of a body that are decoded on the loop; a larger one is in a thread."""
+NOT_YET = "this node is of no cluster yet; nothing was stored"
+CACHED_PATHS = 10_000
+CACHED_PATH_CHARS = 256
+
+T = TypeVar("T")
+
+
+class Calls:
+    """Answers from before the node is of a cluster until it ends.
+
+    Every call may raise BadRequest, ClusterError, and ``Failed`` with the reason why it was not done. Who calls is
+    asked first, before anything is looked at.
+    """
+
+    def __init__(self, limits: Limits, metrics: Metrics) -> None:
+        self._limits = limits
+        self.metrics = metrics
+        self._streams: Streams | None = None
+        self._controls: Controls | None = None
+        self.url = ""
+        """What URLs of streams begin with at this node."""
+        self.whereabouts: Whereabouts | None = None
+        """Whom clients may ask, once the node is of a cluster."""
+        self.traces: Traces | None = None
+        """Where traces are asked for."""
+        self.guard: Guard | None = None
+        """Knows who asks, over HTTP too. None: nobody is asked."""
+        self._paths: set[str] = set()
+        self._writing: dict[Writing, None] = {}
+        self.draining = False
+        """This node goes away: it takes no more calls to write."""
+        self.follows = Follows(limits, metrics)
+        self.spreading = Spreading()
+        self._sharing: dict[Sharing, None] = {}
+
+    def attach(self, streams: Streams, crowd: Crowd, controls: Controls) -> None:
+        """The node is of a cluster: from now on it answers."""
+        self._streams, self.follows.crowd, self._controls = streams, crowd, controls
+
+    def ask_who(self, guard: Guard) -> None:
+        """From now on, who asks has to be known to ``guard``."""
+        self.guard = guard
+        guard.on_change.append(self._judge_again)
+
+    def _judge_again(self) -> None:
+        """Calls that go on and on are made anew, and who makes them is found out."""
+        self.follows.judge_again()
+        for writing in tuple(self._writing):
+            writing.end()
+        for sharing in tuple(self._sharing):
+            sharing.end()
+
+    @property
+    def max_append_bytes(self) -> int:
+        """How large an append may be."""
+        return self._limits.max_append_bytes
+
+    def drain(self) -> None:
+        """End what goes on and on, once it was told what there is to tell: its clients go on at another node."""
+        self.draining = True
+        self.follows.drain()
+        if self.whereabouts is not None:
+            self.whereabouts.end()
+        for writing in tuple(self._writing):
+            writing.end()
+        for sharing in tuple(self._sharing):
+            sharing.end()
+
+    # ------------------------------------------------------------------------------------------------- one at a time
+
+    async def operate(self, caller: Caller, request: Asked, traceparent: str = "") -> wire.Reply:
+        """Create, append or delete; never an ``Error``."""
+        reply = wire.reply_of(await self.begin(await self.command(caller, request), traceparent))
+        if isinstance(reply, pb.Error):
+            raise Failed(reply)
+        return reply
+
+    async def head(self, caller: Caller, request: pb.HeadRequest) -> pb.HeadReply:
+        """See streams.proto."""
+        path = self._path(request.path)
+        (await caller.asks()).check("read", path)
+        found = await self._door.head(path)
+        if not isinstance(found, Described):
+            raise Failed(unread(found))
+        return wire.head_of(found)
+
+    async def share(
+        self, caller: Caller, read: Callable[[], Awaitable[object]], write: Callable[[pb.Said], Awaitable[None]]
+    ) -> None:
+        """See streams.proto."""
+        (await caller.who()).check_gateway()
+        sharing = Sharing(self.spreading)
+        self._sharing[sharing] = None
+        try:
+            await sharing.run(read, write)
+        finally:
+            del self._sharing[sharing]
+
+    async def control(self, caller: Caller, request: pb.ControlRequest) -> pb.ControlReply:
+        """See streams.proto."""
+        who = await caller.asks(len(request.body))
+        if self._controls is None:
+            raise Unavailable(NOT_YET)
+        for_other = who.grants.is_gateway and request.HasField("asker")
+        url = request.url if request.url and who.grants.is_gateway else self.url
+        may = tuple(request.asker.may) if for_other else who.grants.texts
+        told = await self._controls.control(
+            Control(
+                *(request.operation, request.subscription, request.body, request.token, url),
+                *(may, who.owner(request.asker.owner), request.by),
+            )
+        )
+        return pb.ControlReply(status=told.status, body=told.body)
+
+    async def list_streams(self, caller: Caller, request: pb.ListRequest) -> pb.ListReply:
+        """See streams.proto."""
+        (await caller.asks()).check_list(request.prefix)
+        limit = wire.limit_of(request)
+        return wire.list_of(await self._door.list_streams(request.prefix, request.after, limit), limit)
+
+    async def read(self, caller: Caller, request: pb.ReadRequest) -> pb.Page:
+        """See streams.proto."""
+        path = self._path(request.path)
+        (await caller.asks()).check("read", path)
+        crowd = self.follows.crowd
+        most = crowd.page_of_at_most(request.max_bytes)
+        found = await self._door.read(path, wire.place_of(request.offset), most)
+        if not isinstance(found, Page):
+            raise Failed(unread(found))
+        return wire.page_of(crowd.admit(found))
+
+    # ------------------------------------------------------------------------------------------------ many at a time
+
+    async def follow(
+        self, caller: Caller, request: pb.FollowRequest, send: Callable[[pb.Page], Awaitable[None]]
+    ) -> None:
+        """See streams.proto; ``send`` returns when there is room for the next."""
+        path = self._path(request.path)
+        who = await caller.asks()
+        who.check("read", path)
+        door, at = self._door, wire.place_of(request.offset)
+        with self.follows.reader(door, path, who.usage) as reader, caller.until_it_ends(who, reader.end):
+            ended = await self.follows.run(reader, door, path, at, request.max_bytes, send)
+        if ended is not None:
+            raise Failed(ended)
+
+    async def nodes(self, caller: Caller, send: Callable[[pb.NodesReply], Awaitable[None]]) -> None:
+        """See streams.proto."""
+        await caller.asks()
+        if self.whereabouts is None:
+            raise Unavailable("this node is of no cluster yet")
+        await self.whereabouts.follow(send)
+
+    async def write(
+        self,
+        caller: Caller,
+        read: Callable[[], Awaitable[object]],
+        send: Callable[[pb.WriteReplies], Awaitable[None]],
+    ) -> None:
+        """See streams.proto; ``read`` gives something else than requests when there are no more."""
+        who = await caller.who()
+        writing = Writing(self, caller, send)
+        self._writing[writing] = None
+        try:
+            with caller.until_it_ends(who, writing.end):
+                await writing.run(read)
+        finally:
+            del self._writing[writing]
+
+    # -------------------------------------------------------------------------------------------------------- commands
+
+    @property
+    def _door(self) -> Streams:
+        if self._streams is None:
+            raise Unavailable(NOT_YET)
+        return self._streams
+
+    async def command(self, caller: Caller, request: Asked) -> Command:
+        """What is asked for. Raises BadRequest, Failed, ClusterError."""
+        path, limits = self._path(request.path), self._limits
+        match request:
+            case pb.AppendRequest():
+                (await caller.asks(len(request.body))).check("append", path)
+                try:
+                    return await _decoded(len(request.body), lambda: wire.append_of(request, limits))
+                except BadRequest as error:
+                    if error.code == INVALID_JSON:
+                        await self._reject_first(path)
+                    raise
+            case pb.CreateRequest():
+                who = await caller.asks(len(request.body))
+                who.check("create", path)
+                fork = wire.fork_of(request, limits)
+                source_type = None
+                if fork is not None:
+                    who.check("read", fork.source)
+                    if request.body:
+                        source_type = await type_of_fork(self._door, path, fork.source)
+                owner = who.owner(wire.owner_of(request))
+                return await _decoded(
+                    len(request.body), lambda: wire.create_of(request, fork, source_type, owner, limits)
+                )
+            case pb.DeleteRequest():
+                (await caller.asks()).check("delete", path)
+                return Delete(path)
+
+    async def _reject_first(self, path: str) -> None:
+        """Raise what an append is told before its body is looked at (PROTOCOL 5.2): missing, closed, another type."""
+        found = await self._door.head(path)
+        if not isinstance(found, Described):
+            raise Failed(unread(found))
+        if found.closed:
+            raise Failed(rejected(StreamClosed(found.next_offset)))
+        if not found.is_json:
+            raise Failed(rejected(TypeMismatch(found.content_type)))
+
+    def begin(self, command: Command, traceparent: str = "") -> Answer:
+        """Ask for it, as part of the trace that is named; its outcome comes later. Raises ClusterError."""
+        if not traceparent or self.traces is None:
+            return self._begin(command)
+        with self.traces.below(traceparent):
+            return self._begin(command)
+
+    def _begin(self, command: Command) -> Answer:
+        match command:
+            case Append():
+                answer = self._door.append(command)
+                answer.then(lambda told: self._count(command, told))
+                return answer
+            case Create():
+                return self._door.create(command)
+            case Delete():
+                return self._door.delete(command)
+            case _:
+                raise AssertionError(command)
+
+    def _count(self, command: Append, told: object) -> None:
+        if isinstance(told, Appended) and command.body and not told.duplicate:
+            self.metrics.appends += 1
+            self.metrics.append_bytes += len(command.body)
+
+    def _path(self, path: str) -> str:
+        if path not in self._paths:
+            validation.stream_path(path, "path", self._limits.max_path_bytes, by_gateway=True)
+            if len(self._paths) >= CACHED_PATHS:
+                self._paths.clear()
+            if len(path) <= CACHED_PATH_CHARS:
+                self._paths.add(path)
+        return path
+
+
+async def _decoded(size: int, decode: Callable[[], T]) -> T:
+    """Decode here, or in a thread what is large: others go on between two slices of it."""
+    return decode() if size <= DECODED_HERE else await asyncio.to_thread(decode)

@@ -1,0 +1,203 @@
+"""How a gRPC listener gets its port: on every address of the host, or with an error that says why not.
+
+The listener for clients (``--grpc``): streams, what operators ask, and whether this node is ready.
+
+How gRPC is set up for clients: every value that is not its default, and why.
+
+Relied on, and not set here: C-core answers pings on threads of its own, so that a node whose event loop is late is not
+taken for dead. A process that has these threads must not fork: ``subprocess`` spawns, uvloop's subprocesses fork.
+"""
+
+import asyncio
+import errno
+import socket
+from collections.abc import Awaitable, Callable
+
+import grpc
+
+from durable_streams_cluster.common.clock import SystemClock
+from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.common.limits import GRPC_CALLS, KIB, MIB, GrpcLimits
+from durable_streams_cluster.config.schema import Address
+from durable_streams_cluster.grpc_api.admin_servicer import Operations, serve_admin
+from durable_streams_cluster.grpc_api.auth import Callers
+from durable_streams_cluster.grpc_api.handlers import Calls
+from durable_streams_cluster.grpc_api.health import Health, serve_standard
+from durable_streams_cluster.grpc_api.limits import Bounds
+from durable_streams_cluster.grpc_api.streams_servicer import LARGE, serve_streams
+from durable_streams_cluster.net.tls import Certificates, Pems
+
+
+async def bind(
+    server: grpc.aio.Server, name: str, address: Address, credentials: grpc.ServerCredentials | None = None
+) -> int:
+    """Open a port on each address that the host stands for: gRPC is content when it gets one of them.
+
+    Args:
+        server: Not started yet.
+        name: Of the listener, for the error.
+        address: Port 0: the system picks one, the same on all of them.
+        credentials: None: connections are not encrypted.
+
+    Returns:
+        The real port.
+
+    Raises:
+        ConfigError: the address cannot be had.
+
+    """
+    port = address.port
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(address.host, port, type=socket.SOCK_STREAM)
+        bound = 0
+        # IPv4 first, so that port 0 is picked there and then tried for the others.
+        for family, _, _, _, at in sorted(set(found), key=lambda info: info[0]):
+            try:
+                _try(family, at[0], port)
+            except OSError as error:
+                if bound and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+                    continue  # localhost is also ::1 in /etc/hosts of machines without IPv6.
+                raise
+            place = str(Address(str(at[0]), port))
+            if credentials is None:
+                port = server.add_insecure_port(place)
+            else:
+                port = server.add_secure_port(place, credentials)
+            bound += 1
+    except (OSError, RuntimeError) as error:
+        number = error.errno if isinstance(error, OSError) else errno.EADDRINUSE
+        reason = "the address is in use" if number == errno.EADDRINUSE else str(error)
+        raise ConfigError(f"{name}: cannot listen on {address}: {reason}") from error
+    return port
+
+
+def _try(family: int, host: object, port: int) -> None:
+    """Bind and let go: gRPC writes to standard error what is wrong, and raises without saying it."""
+    with socket.socket(family, socket.SOCK_STREAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6:
+            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        probe.bind((host, port))
+
+
+def credentials_of(certificates: Certificates) -> grpc.ServerCredentials:
+    """What a listener shows: with each connection, what the files hold by then."""
+    shown = certificates.pems
+
+    def changed() -> grpc.ServerCertificateConfiguration | None:
+        nonlocal shown
+        if shown is certificates.pems:
+            return None
+        shown = certificates.pems
+        return _configuration(shown)
+
+    return grpc.dynamic_ssl_server_credentials(
+        _configuration(shown),
+        changed,  # type: ignore[arg-type]  # None: as before, which the stubs do not know
+        require_client_authentication=shown.ca is not None,
+    )
+
+
+def _configuration(pems: Pems) -> grpc.ServerCertificateConfiguration:
+    return grpc.ssl_server_certificate_configuration([(pems.key, pems.certificate)], pems.ca)
+
+
+Options = list[tuple[str, int]]
+UNBOUNDED = -1
+
+
+def serving(limits: GrpcLimits) -> Options:
+    """Of the listener for clients."""
+    return [
+        # A page has a bound of its own, in bytes of data; of many small appends the message is several times as large.
+        ("grpc.max_send_message_length", UNBOUNDED),
+        ("grpc.max_receive_message_length", limits.message_bytes),
+        ("grpc.max_metadata_size", 8 * KIB),
+        ("grpc.absolute_max_metadata_size", 16 * KIB),
+        # A process that stopped, or a cable that was pulled, is noticed within the sum of time and timeout. The timeout
+        # named for it bounds TCP's retries (TCP_USER_TIMEOUT) and nothing else: what ends the connection is that of
+        # pings, a minute by default (grpc/grpc#39239).
+        ("grpc.keepalive_time_ms", int(limits.keepalive_s * 1000)),
+        ("grpc.keepalive_timeout_ms", int(limits.keepalive_timeout_s * 1000)),
+        ("grpc.http2.ping_timeout_ms", int(limits.keepalive_timeout_s * 1000)),
+        ("grpc.keepalive_permit_without_calls", 1),
+        # Else pings stop after the second one without data.
+        ("grpc.http2.max_pings_without_data", 0),
+        # On by default: a second process would get half of the connections to the same port instead of an error.
+        ("grpc.so_reuseport", 0),
+        # The other end's keepalive is a good sign. By default a ping within five minutes of the last is a strike, and
+        # the third ends the connection with ENHANCE_YOUR_CALM, upon which clients double their interval.
+        ("grpc.http2.min_ping_interval_without_data_ms", int(limits.keepalive_s * 1000) // 10),
+        ("grpc.http2.max_ping_strikes", 0),
+        ("grpc.max_concurrent_streams", limits.streams),
+        ("grpc.max_allowed_incoming_connections", limits.connections),
+        ("grpc.server_handshake_timeout_ms", 5_000),
+        ("grpc.max_connection_idle_ms", 30_000),
+        # Calls that came and were not looked at yet. By default some are cancelled beyond 1,000: a gateway that goes on
+        # elsewhere follows thousands of streams at once.
+        ("grpc.server.max_pending_requests", limits.streams),
+        ("grpc.server.max_pending_requests_hard_limit", limits.streams),
+    ]
+
+
+SLOW_BYTES = 128 * MIB
+"""What requests may hold that arrive slowly."""
+LOOK_S = 0.5
+"""How often it is seen whether the node is ready: nothing tells, and who watches its health is to be told."""
+
+
+class ClientListener:
+    """Open from before the node is of a cluster until it ends."""
+
+    def __init__(
+        self,
+        address: Address,
+        operations: Operations,
+        calls: Calls,
+        limits: GrpcLimits,
+        is_ready: Callable[[], bool],
+        pause: Callable[[float], Awaitable[object]] = asyncio.sleep,
+    ) -> None:
+        """``is_ready``: as ``/readyz`` says; ``pause`` waits between two looks at it, in seconds."""
+        self.certificates: Certificates | None = None
+        """None: connections are not encrypted."""
+        self._address = address
+        self._operations = operations
+        self._calls = calls
+        self._limits = limits
+        self.health = Health(is_ready)
+        self._pause = pause
+        self._looking: asyncio.Task[None] | None = None
+        self._server: grpc.aio.Server | None = None
+        self.port = address.port
+        """The port asked for; after :meth:`start`, the real one."""
+
+    async def start(self) -> None:
+        """Bind and serve. Raises ConfigError when the address cannot be had."""
+        bounds = Bounds(SLOW_BYTES // self._limits.message_bytes + 1, LARGE, self._calls.follows.taken)
+        server = grpc.aio.server(
+            interceptors=[bounds], options=serving(self._limits), maximum_concurrent_rpcs=GRPC_CALLS
+        )
+        callers = Callers(self._calls.guard, SystemClock())
+        serve_admin(server, self._operations, callers)
+        serve_streams(server, self._calls, callers)
+        serve_standard(server, self.health)
+        credentials = credentials_of(self.certificates) if self.certificates is not None else None
+        self.port = await bind(server, "grpc", self._address, credentials)
+        self._server = server
+        await server.start()
+        self._looking = asyncio.create_task(self._look(), name="health")
+
+    async def stop(self, grace_s: float | None = None) -> None:
+        """Take no more calls; those under way have ``grace_s`` to end. A change that is asked for may yet happen."""
+        self.health.end()
+        if self._looking is not None:
+            self._looking.cancel()
+        server, self._server = self._server, None
+        if server is not None:
+            await server.stop(grace_s)
+
+    async def _look(self) -> None:
+        while True:
+            await self._pause(LOOK_S)
+            self.health.look()

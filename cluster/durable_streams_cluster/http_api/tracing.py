@@ -1,0 +1,106 @@
+"""An application whose requests are spans, each with what it causes in this process below it."""
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from durable_streams_cluster.http_api import paths
+from durable_streams_cluster.http_api.fast_path import Direct
+from durable_streams_cluster.streams.offsets import Offset
+
+if TYPE_CHECKING:
+    from durable_streams_cluster.http_api.app import GatewayApp, Message, Receive, Scope, Send
+    from durable_streams_cluster.telemetry.otel import Span, Traces
+
+ROUTE = f"{paths.PREFIX.decode()}{{path}}"
+
+
+class Traced:
+    """Around a gateway; see OpenTelemetry's conventions for HTTP spans. Queries stay out: they may hold secrets."""
+
+    def __init__(self, app: "GatewayApp", traces: "Traces") -> None:
+        self._app = app
+        self._traces = traces
+
+    def begin(self, request: Direct) -> bool:
+        """See ``direct.Beginner``."""
+        span = self._span(request.scope)
+        with self._traces.below(span):
+            # If it goes the long way, that has a span of its own: one that is not ended is not kept.
+            return self._app.begin(_Answered(request, span) if span.is_recording() else request)
+
+    async def __call__(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
+        """See ``GatewayApp``."""
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        span = self._span(scope)
+
+        async def noted(message: "Message") -> None:
+            if message["type"] == "http.response.start":
+                _note(span, message["status"])
+            await send(message)
+
+        with self._traces.below(span):
+            try:
+                await self._app(scope, receive, noted)
+            except Exception as error:
+                span.record_exception(error)
+                _note(span, 500)
+                raise
+            finally:
+                span.end()
+
+    def _span(self, scope: Mapping[str, Any]) -> "Span":
+        method: str = scope["method"]
+        raw: bytes = scope.get("raw_path") or scope["path"].encode()
+        of_stream = raw.startswith(paths.PREFIX)
+        attributes = {"http.request.method": method, "url.scheme": scope["scheme"], "url.path": raw.decode("latin-1")}
+        if of_stream:
+            attributes["http.route"] = ROUTE
+        return self._traces.request(f"{method} {ROUTE}" if of_stream else method, scope["headers"], attributes)
+
+
+class _Answered:
+    """A request whose answer ends its span."""
+
+    def __init__(self, request: Direct, span: "Span") -> None:
+        self._request = request
+        self._span = span
+
+    @property
+    def scope(self) -> Mapping[str, Any]:
+        return self._request.scope
+
+    @property
+    def body(self) -> bytes | bytearray:
+        return self._request.body
+
+    @property
+    def memo(self) -> Any:
+        return self._request.memo
+
+    @memo.setter
+    def memo(self, memo: Any) -> None:
+        self._request.memo = memo
+
+    def answer(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
+        self._request.answer(status, headers, body)
+        _note(self._span, status)
+        self._span.end()
+
+    def acknowledge(self, offset: Offset) -> None:
+        self._request.acknowledge(offset)
+        _note(self._span, 204)
+        self._span.end()
+
+    def fail(self, error: Exception) -> None:
+        self._request.fail(error)
+        self._span.record_exception(error)
+        _note(self._span, 500)
+        self._span.end()
+
+
+def _note(span: "Span", status: int) -> None:
+    span.set_attribute("http.response.status_code", status)
+    if status >= 500:
+        span.set_attribute("error.type", str(status))

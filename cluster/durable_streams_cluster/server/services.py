@@ -1,0 +1,242 @@
+"""What a node is once it is of a cluster: the replica and all that serves its streams."""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from random import SystemRandom
+from typing import Protocol
+
+from durable_streams_cluster.common.clock import SystemClock
+from durable_streams_cluster.common.version import __version__
+from durable_streams_cluster.config.node import Config
+from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.metrics import Figures
+from durable_streams_cluster.driver.write_tracing import Steps
+from durable_streams_cluster.features.subscriptions.routes import ControlApi
+from durable_streams_cluster.features.subscriptions.webhooks import Webhooks
+from durable_streams_cluster.features.subscriptions.wiring import Subscribing
+from durable_streams_cluster.features.yjs.compactor import Documents
+from durable_streams_cluster.features.yjs.wiring import Yjs
+from durable_streams_cluster.grpc_api.handlers import Calls
+from durable_streams_cluster.http_api import paths
+from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.raft import Room
+from durable_streams_cluster.replica.cluster_time import Now
+from durable_streams_cluster.replica.feature_level import LevelApplied
+from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.replica import Replica
+from durable_streams_cluster.server.optional_features import proxy
+from durable_streams_cluster.service.background import Jobs
+from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.storage import data_dir
+from durable_streams_cluster.storage.identity import StoredIdentity
+from durable_streams_cluster.storage.kv import Kv
+from durable_streams_cluster.storage.rocksdb.store import RocksKv
+from durable_streams_cluster.telemetry.health import Check
+from durable_streams_cluster.telemetry.metrics import Metrics
+
+log = logging.getLogger(__name__)
+
+UNREADY_TICKS = 60
+"""Three seconds. A node that knows no leader for so long is not ready."""
+UNSERVED_S = 10.0
+"""A start that waits so long for a leader says what it takes, in the log."""
+LAST_S = 2.0
+"""Before the end, whoever still waits is answered."""
+LEAST_S = 0.5
+"""For each step of an end, also when those before took all the time that there was."""
+LOST_FOR_GOOD = (
+    "Next step: start the nodes that are down; if a majority is lost for good, see durable-streams admin recover --help"
+)
+
+
+class Front(Protocol):
+    """How requests over HTTP come to ``Serving.app``: by a listener (``HttpServer``), or from another server."""
+
+    @property
+    def unsent_bytes(self) -> int:
+        """What it holds of responses that clients have not taken."""
+        ...
+
+    async def start(self) -> None:
+        """From now on requests come in. Raises ConfigError."""
+        ...
+
+    async def drain(self, timeout_s: float) -> bool:
+        """No more come in; return when all are answered, or with False when the time was up, and the rest cut off."""
+        ...
+
+    async def stop(self) -> None:
+        """Cut off whatever is left."""
+        ...
+
+
+class Serving:
+    """Built at once, started once, stopped once."""
+
+    def __init__(
+        self,
+        config: Config,
+        kv: Kv,
+        stored: StoredIdentity,
+        clock: SystemClock,
+        metrics: Metrics,
+        calls: Calls,
+        fatal: Callable[[BaseException], None],
+    ) -> None:
+        """``calls`` are answered from here; ``fatal``: see ``Driver``. Before the start: :meth:`attach`."""
+        self._config = config
+        self._clock = clock
+        rng = SystemRandom()
+        place = Place(stored.node, stored.first_membership, rng.getrandbits(63), __version__, stored.incarnation)
+        replica = Replica(place, kv, Now(clock.steady_ms(), clock.wall_ms()), random=rng.randrange)
+        driver = self.driver = Driver(replica, kv, clock, config.limits, metrics, fatal)
+        driver.removal.data_dir = config.data_dir
+        if isinstance(kv, RocksKv):
+            driver.watchers.append(self._know_level)
+            self._know_level(LevelApplied(replica.group.levels.applied))
+        if calls.traces is not None:
+            driver.steps = Steps(replica.group, calls.traces)
+        self.streams = LocalStreams(driver, config.limits, config.policies, calls.guard)
+        app = self.app = GatewayApp(self.streams, config.limits, clock, SystemRandom(), metrics, calls.guard)
+        if config.public_url is not None:
+            app.public_url = config.public_url.rstrip("/").encode()
+        self._proxy = proxy(config.proxy, app, self.streams, config.limits, clock)
+        yjs = self._yjs = Yjs(app, self.streams, config.limits, clock, SystemRandom(), metrics)
+        calls.spreading.join(yjs.rooms, yjs.rooms.hear)
+        yjs.rooms.spread = partial(calls.spreading.say, yjs.rooms)
+        documents = Documents(driver, yjs.merger, config.yjs_merge_after, config.limits.max_append_bytes)
+        self._webhooks = Webhooks(config.webhooks)
+        given = self._webhooks, config.limits, clock, SystemRandom(), metrics
+        public_url = f"{app.public_url.decode()}{paths.PREFIX[:-1].decode()}" if app.public_url is not None else ""
+        subscribing = Subscribing(driver, self.streams, *given, public_url)
+        app.apis[paths.CONTROL] = ControlApi(app, subscribing.controls, SystemRandom())
+        self._front: Front | None = None
+        calls.attach(self.streams, app.crowd, subscribing.controls)
+        self._calls = calls
+        Figures(driver, kv, clock, metrics, stored.cluster)
+        self._chores = Jobs(driver, self.streams, clock, metrics)
+        self._chores.end_live = self._end_live
+        self._chores.more = [documents.run, documents.calm, yjs.rooms.run, *subscribing.chores]
+        self._jobs: asyncio.Task[None] | None = None
+        self._served = False
+        """Since the start, this node has shown all that was acknowledged before."""
+
+    def attach(self, front: Front) -> None:
+        """Let requests over HTTP come in by ``front``, once it is started."""
+        self._front = front
+        follows = self._calls.follows
+        self.app.crowd.unsent_bytes = lambda: front.unsent_bytes + follows.unsent_bytes
+
+    def _know_level(self, event: object) -> None:
+        """Builds that do not know what was applied here must not open the directory any more."""
+        if isinstance(event, LevelApplied):
+            try:
+                data_dir.know_level(Path(self._config.data_dir), event.level)
+            except OSError as error:  # The next start does it.
+                log.warning("%s cannot be marked for builds before this one: %s", self._config.data_dir, error)
+
+    async def start(self) -> None:
+        """Replay what the log holds, find a leader or be it, and listen; returns when requests are answered."""
+        assert self._front is not None
+        await self.driver.start()
+        # Before anything is served, which may take for ever: requests are given up, and a disk that gets room is seen.
+        self._jobs = asyncio.create_task(self._chores.run(), name="jobs")
+        self._jobs.add_done_callback(self._jobs_ended)
+        await self._front.start()
+        try:
+            async with asyncio.timeout(UNSERVED_S):
+                await self.driver.is_served()
+        except TimeoutError:
+            if not self.driver.removal.known:
+                log.warning("nothing is served yet: %s", self._has_leader()[1])
+            await self.driver.is_served()
+        self._served = True
+
+    async def drain(self) -> None:
+        """Let another node lead; live reads end with a control event; what is in flight is finished, or time is up."""
+        assert self._front is not None
+        ends_ms = self._clock.steady_ms() + 1000 * self._config.limits.drain_timeout_s
+
+        def left_s() -> float:
+            return max(LEAST_S, (ends_ms - self._clock.steady_ms()) / 1000)
+
+        await self.driver.hand_over.run()
+        self.driver.removal.end()
+        healthy = self.driver.failure is None
+        # Where there is no majority, some wait longer than there is time: they are told, rather than cut off.
+        left = left_s()
+        tell = partial(self.driver.give_up_overdue, ends=True)
+        telling = asyncio.get_running_loop().call_later(max(left - LAST_S, left / 2), tell)
+        ending: list[Awaitable[object]] = []
+        if healthy:
+            # The port is closed before live reads end. Their clients come back at once: a connection that is made while
+            # a listener closes is reset, with the request on it.
+            ending.append(asyncio.ensure_future(self._front.drain(left_s())))
+            await asyncio.sleep(0)
+        self.app.drain()
+        self._calls.drain()
+        if self._proxy is not None:
+            ending.append(self._proxy.finish(left_s() if healthy else 0))
+        await asyncio.gather(*ending)
+        if healthy:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self.driver.drain(), left_s())
+        telling.cancel()
+        if self._jobs is not None:
+            self._jobs.cancel()
+        await self._yjs.aclose()
+        await self._webhooks.aclose()
+        await self._front.stop()
+
+    def _end_live(self) -> None:
+        self.app.live.end()
+        self._calls.follows.end()
+
+    def _jobs_ended(self, jobs: asyncio.Task[None]) -> None:
+        if not jobs.cancelled() and (error := jobs.exception()) is not None:
+            self.driver.fail(error)
+
+    @property
+    def checks(self) -> dict[str, Check]:
+        """Of ``/readyz``."""
+        return {"leader": self._has_leader, "caught-up": self._has_caught_up, "disk": self._has_room}
+
+    def _has_leader(self) -> tuple[bool, str]:
+        if self.driver.failure is not None:
+            return False, "failed, and stopping"
+        group = self.driver.replica.group
+        # An election takes less, and waits for it are bounded: a probe in the midst of one moves no traffic.
+        led = group.can_read if group.alone else group.leaderless_ticks < UNREADY_TICKS
+        text = f"{group.core.role.value} in term {group.core.term}, led by {group.core.leader or 'nobody'}"
+        if group.core.leader is not None:
+            return led, text
+        if self.driver.removal.known:
+            return False, text
+        return led, f"{text} (a majority of {', '.join(group.core.membership.voters)} is needed). {LOST_FOR_GOOD}"
+
+    def _has_caught_up(self) -> tuple[bool, str]:
+        # Before that it cannot answer; and whoever restarts nodes one by one must not take a voter for this one's sake.
+        if not self._served:
+            return False, "starting: not all is here that was acknowledged before"
+        group = self.driver.replica.group
+        member = group.core.membership.member(group.place.node)
+        if member is not None and member.rises and not member.voter:
+            return False, "a learner: it counts for no majority until it has caught up"
+        return True, "as a voter" if member is not None and member.voter else "as a learner"
+
+    def _has_room(self) -> tuple[bool, str]:
+        # Reads go on without room. But of several nodes, those that take everything should get the traffic: also those
+        # that give to a leader with room what they have none for. One that takes nothing falls behind.
+        space, group = self.driver.space, self.driver.replica.group
+        if group.leads or group.alone:
+            lacking = group.core.lacks_room
+            others = "; the disks of too many others are almost full: appends are refused" if lacking else ""
+            # Where there is no other one, nobody could reach this one to read, or to delete what fills the disk.
+            return group.alone or not space.refusing, f"{space}{': appends are refused' if space.refusing else others}"
+        if group.core.room is Room.NONE:
+            return False, f"{space}: nothing is taken from the leader, and what is new is not shown"
+        return True, f"{space}{': not fit to lead' if space.refusing else ''}"

@@ -1,0 +1,116 @@
+"""Retention: what the policies say may go is trimmed, by the leader, a bounded part of the streams at a time."""
+
+import asyncio
+import contextlib
+from itertools import islice
+
+from durable_streams_cluster.api.future import Answer
+from durable_streams_cluster.common.errors import Overloaded, StorageError
+from durable_streams_cluster.config.prefix_policies import Policies
+from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.service.scan import PER_ROUND, Few, Walk, is_there
+from durable_streams_cluster.streams import retention
+from durable_streams_cluster.streams.commands import Trim
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+
+SLICE = 50
+"""Looked at before the loop gets its turn; it also gets one after each read of an append, which may be large."""
+REMEMBERED = 20_000
+"""Streams of which it is known when their oldest append was stored."""
+COMMAND_BYTES = 512
+"""What a command holds, roughly."""
+
+
+class Retention:
+    """Trims streams whose policy keeps a size or an age. ``grew`` is called for each append, so it is cheap."""
+
+    def __init__(self, driver: Driver, policies: Policies) -> None:
+        self._driver = driver
+        self._policies = policies
+        if policies.ages:
+            driver.counts_time = True
+        self._grown: dict[str, None] = {}
+        self._oldest: dict[StreamRef, tuple[int, int]] = {}
+        """Of streams that are trimmed by age: the head (bytes), and when the append there was stored (cluster ms)."""
+        self.applies = bool(policies.trimmed)
+        """Whether there is any such policy."""
+        self._walk = Walk(driver.replica.group.store.committed, policies.trimmed)
+
+    def grew(self, path: str) -> None:
+        """A stream took an append, perhaps."""
+        keep = self._policies.of(path).retain_bytes if self.applies else None
+        if keep is None or not self._driver.replica.group.can_read:  # The leader trims; its walk meets all others.
+            return
+        with contextlib.suppress(StorageError):  # no matter of the append; the walk meets it, too
+            found = self._find(path)
+            if found is not None and retention.exceeds(found[1], keep):
+                self._grown[path] = None
+
+    async def round(self) -> None:
+        """Trim those that grew since, and go on with the walk over all streams with such a policy."""
+        if not self.applies:
+            return
+        few = Few()
+        for number, path in enumerate(dict.fromkeys([*islice(self._grown, PER_ROUND), *self._walk.next()]), 1):
+            self._grown.pop(path, None)
+            await few.add(await self._trim(path))
+            if number % SLICE == 0:
+                await asyncio.sleep(0)
+        await few.settled()
+
+    def _find(self, path: str) -> tuple[StreamRef, StreamMeta] | None:
+        view = self._driver.replica.group.store.committed
+        ref = view.find(path)
+        meta = view.meta(ref) if ref is not None else None
+        return (ref, meta) if ref is not None and meta is not None and not meta.deleted else None
+
+    async def _trim(self, path: str) -> Answer | None:
+        found = self._find(path)
+        if found is None:
+            return None
+        ref, meta = found
+        before = await self._cut(path, ref, meta)
+        if before <= meta.head:
+            return None
+        try:
+            return self._driver.propose(Trim(path, ref.id, before), COMMAND_BYTES)
+        except Overloaded:
+            self._grown[path] = None  # in a later round
+            return None
+
+    async def _cut(self, path: str, ref: StreamRef, meta: StreamMeta) -> int:
+        policy = self._policies.of(path)
+        group = self._driver.replica.group
+        view = group.store.committed
+        before = meta.head
+        if policy.retain_bytes is not None:
+            before = retention.cut_by_size(view, ref, meta, policy.retain_bytes)
+        if policy.retain_age_s is not None:
+            before_ms = group.time.at(self._driver.now()) - policy.retain_age_s * 1000
+            before = max(before, await self._cut_by_age(ref, meta, before_ms))
+        return before
+
+    async def _cut_by_age(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:
+        view = self._driver.replica.group.store.committed
+        head, oldest_ms = self._oldest.get(ref, (-1, 0))
+        if head != meta.head:
+            found_ms = retention.oldest_ms(view, ref, meta)
+            if found_ms is None:
+                return meta.head
+            oldest_ms = found_ms
+            self._oldest.pop(ref, None)
+            if len(self._oldest) >= REMEMBERED:
+                del self._oldest[next(iter(self._oldest))]
+            self._oldest[ref] = meta.head, oldest_ms
+            await asyncio.sleep(0)
+        if oldest_ms >= before_ms:
+            return meta.head
+        looking = retention.cut_by_age(view, ref, meta, before_ms)
+        while True:
+            if not is_there(view, ref, meta):
+                return meta.head
+            try:
+                next(looking)
+            except StopIteration as cut:
+                return int(cut.value)
+            await asyncio.sleep(0)

@@ -1,0 +1,83 @@
+"""Subscriptions from a shell, against a node."""
+
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+
+from durable_streams_client.cli import main
+from tests.support.server_process import LOOPBACK, Server, running_server
+
+Run = Callable[..., tuple[int, str, str]]
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Server]:
+    with running_server("--in-memory") as one:
+        yield one
+
+
+@pytest.fixture(params=["grpc", "http"])
+def run(
+    request: pytest.FixtureRequest, server: Server, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> Run:
+    scheme = "http://" if request.param == "http" else ""
+    monkeypatch.setenv("DURABLE_STREAMS_TARGET", f"{scheme}{LOOPBACK}:{server.ports[request.param]}")
+
+    def command(*argv: str) -> tuple[int, str, str]:
+        code = main.main(argv)
+        return code, *capfd.readouterr()
+
+    return command
+
+
+def test_work_is_done_by_a_command(run: Run, tmp_path: Path) -> None:
+    name = uuid4().hex
+    assert run("sub", "create", name, f"{name}/*", "--lease", "5s")[:2] == (
+        0,
+        f"{name}: active, nothing to do; workers, by wakes/{name}\nno streams yet\n",
+    )
+    run("append", f"{name}/a", "--create", "one\\n")
+    run("create", f"{name}/b", "--json")
+    run("append", f"{name}/b", "--json", '{"n": 1}')
+    run("append", f"{name}/b", "--json", '{"n": 2}')
+    assert "there is something to do" in run("sub", "list")[1]
+    found = tmp_path / "found"
+    script = f'echo "$DURABLE_STREAMS_PATH" >> {found}; cat >> {found}'
+    assert run("sub", "work", name, "--idle", "100ms", "--", "sh", "-c", script) == (0, "", "")
+    pieces = found.read_text()
+    assert f"{name}/a\none\n" in pieces
+    assert f'{name}/b\n{{"n": 1}}\n{{"n": 2}}\n' in pieces
+    run("append", f"{name}/b", "--json", "3")
+    code, _, said = run("sub", "work", name, "--idle", "100ms", "--", "false")
+    assert (code, said) == (1, f"durable-streams: error: false ended with 1, for {name}/b\n")
+    assert run("sub", "work", "--wake-stream", f"wakes/{name}", "--idle", "1s") == (0, "3\n", ""), "it was given back"
+    shown = run("sub", "show", name)[1]
+    assert f"{name}/a" in shown
+    assert "nothing to do" in shown
+
+
+def test_one_is_shown_changed_and_deleted(run: Run) -> None:
+    name = uuid4().hex
+    assert run("sub", "create", name, "--stream", f"{name}-1", "--webhook", "https://worker.test/")[0] == 0
+    assert run("sub", "link", name, f"{name}-2", f"{name}-3") == (0, "", "")
+    assert run("sub", "unlink", name, f"{name}-1") == (0, "", "")
+    shown = json.loads(run("sub", "show", name, "-o", "json")[1])
+    assert [each["path"] for each in shown["streams"]] == [f"{name}-2", f"{name}-3"]
+    assert (shown["webhook"], shown["lease_s"]) == ("https://worker.test/", 30)
+    assert name in [each["id"] for each in json.loads(run("sub", "list", "-o", "json")[1])]
+    assert run("sub", "delete", name) == (0, "", "")
+    code, _, said = run("sub", "show", name)
+    assert (code, said) == (3, f"durable-streams: error: there is no subscription '{name}'\n")
+
+
+def test_what_cannot_be(run: Run) -> None:
+    assert run("sub", "create", "x", "a*")[0] == 1
+    assert "an asterisk is a whole segment" in run("sub", "create", "x", "a*")[2]
+    assert "may not be asked" in run("sub", "create", "x", "a", "--webhook", "http://127.0.0.1/")[2]
+    assert run("sub")[0] == 2
+    assert run("sub", "work")[0] == 2
+    assert run("sub", "work", "x", "--wake-stream", "y")[0] == 2
+    assert "is for durable-streams sub work" in run("sub", "list", "--", "x")[2]

@@ -1,0 +1,64 @@
+"""One folder with all that a secure cluster needs."""
+
+import asyncio
+import stat
+from pathlib import Path
+
+import pytest
+
+from durable_streams_client import Tls
+from durable_streams_client.cli import main
+from durable_streams_client.client import Client
+from durable_streams_client.errors import AuthenticationError
+from durable_streams_cluster.config.node import Config
+from durable_streams_cluster.net.pki import hosts_of
+from durable_streams_cluster.server.node import run_node
+from tests.cluster.auth.factories import looped
+
+
+def test_the_folder_is_what_a_node_takes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    folder = tmp_path / "secure"
+    assert main.main(["secure", str(folder), "--host", "a.example", "--host", "*.b.example", "--host", "10.0.0.1"]) == 0
+    assert f"durable-streams serve --config {folder}/node.toml" in capsys.readouterr().out
+    for name in ("ca.key", "node.key", "auth.toml"):
+        assert stat.S_IMODE((folder / name).stat().st_mode) == 0o600
+    config = Config.load(
+        {"http": "0.0.0.0:1", "peer": "0.0.0.0:2", "advertise": "a"}, {}, (folder / "node.toml").read_text()
+    )
+    assert config.tls is not None
+    assert config.peer_tls is not None
+    before = (folder / "node.crt").read_bytes()
+    assert main.main(["secure", str(folder)]) == 2
+    assert "File exists" in capsys.readouterr().err
+    assert main.main(["secure", str(folder), "--renew", "--host", "c.example"]) == 0
+    assert (folder / "node.crt").read_bytes() != before
+    hosts = ["localhost", "127.0.0.1", "::1", "c.example", "a.example", "*.b.example", "10.0.0.1"]
+    assert hosts_of((folder / "node.crt").read_bytes()) == hosts
+    assert main.main(["secure", str(tmp_path / "none"), "--renew"]) == 2
+    assert main.main(["secure", str(folder), "--host", "a b"]) == 2
+
+
+@looped
+async def test_a_node_that_knows_who_asks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    folder = tmp_path / "secure"
+    assert main.main(["secure", str(folder)]) == 0
+    flags = dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0")
+    config = Config.load({"in-memory": "true", **flags}, {}, (folder / "node.toml").read_text())
+    capsys.readouterr()
+    assert main.main(["token", "mint", "--auth-file", str(folder / "auth.toml"), "--allow", "all:*"]) == 0
+    token, tls = capsys.readouterr().out.strip(), Tls(str(folder / "ca.crt"))
+    stopping, ready = asyncio.Event(), asyncio.get_running_loop().create_future()
+    running = asyncio.create_task(run_node(config, stopping, ready.set_result))
+    try:
+        addresses = await ready
+        for target in (f"https://{addresses.http}", str(addresses.grpc)):
+            async with Client(target, token=token, tls=tls) as client:
+                stream = client.stream("s", content_type="text/plain")
+                await stream.create()
+                await stream.append(b"x")
+            async with Client(target, tls=tls) as client:
+                with pytest.raises(AuthenticationError, match="none was sent"):
+                    await client.stream("s").read()
+    finally:
+        stopping.set()
+        await running

@@ -1,0 +1,114 @@
+"""Which URLs a pattern lets in, and as what they are sent."""
+
+from ipaddress import ip_address
+
+import pytest
+
+from durable_streams_cluster.egress.allowlist import Allowed, is_public
+
+PATTERNS = (
+    *("https://api.openai.com/**", "https://api.anthropic.com/v1/*", "https://*.example.com/api/**"),
+    *("http://localhost:*/**", "http://10.0.0.5:8000", "http://models:8000/v1/chat/*/tokens", "http://[::1]:90"),
+)
+
+ASKED = [
+    ("https://api.openai.com/v1/chat", "https://api.openai.com/v1/chat"),
+    ("HTTPS://API.OpenAI.com:443/v1/chat?a=b#c", "https://api.openai.com/v1/chat?a=b"),
+    ("https://api.openai.com", "https://api.openai.com/"),
+    ("https://api.openai.com:8443/v1/chat", None),
+    ("http://api.openai.com/v1/chat", None),
+    ("https://api.openai.com.evil.com/v1/chat", None),
+    ("https://evil.com/https://api.openai.com/v1", None),
+    ("https://api.openai.com@evil.com/v1/chat", None),
+    ("https://someone@api.openai.com/v1/chat", None),
+    ("https://evil.com\\@api.openai.com/v1/chat", None),
+    ("ftp://api.openai.com/v1/chat", None),
+    ("//api.openai.com/v1/chat", None),
+    ("not-a-valid-url", None),
+    ("", None),
+    # One part of a path, and no more.
+    ("https://api.anthropic.com/v1/messages", "https://api.anthropic.com/v1/messages"),
+    ("https://api.anthropic.com/v1/messages/batches", None),
+    ("https://api.anthropic.com/v1/../admin", None),
+    ("https://api.anthropic.com/v1/%2e%2e/admin", None),
+    ("https://api.anthropic.com/v1/x%2F..%2F..%2Fadmin", None),
+    ("https://api.anthropic.com/v1/x%5c..%5cadmin", None),
+    ("https://api.anthropic.com/v1/..;", None),
+    ("https://a.b.example.com/api/..;x/admin", None),
+    ("https://a.b.example.com/api/%252e%252e/admin", None),
+    ("https://api.anthropic.com/x/..\\v1/messages", "https://api.anthropic.com/v1/messages"),
+    ("http://models:8000/v1/chat/a/tokens", "http://models:8000/v1/chat/a/tokens"),
+    ("http://models:8000/v1/chat/a/b/tokens", None),
+    # Below a domain, and not the domain.
+    ("https://a.b.example.com/api/x/y", "https://a.b.example.com/api/x/y"),
+    ("https://example.com/api/x", None),
+    ("https://notexample.com/api/x", None),
+    ("https://a.example.com/other", None),
+    # Addresses: those that are named, however they are written.
+    ("http://localhost:1/x", "http://localhost:1/x"),
+    ("http://127.0.0.1:1/x", None),
+    ("http://10.0.0.5:8000/x", "http://10.0.0.5:8000/x"),
+    ("http://0x0a.5:8000/x", "http://10.0.0.5:8000/x"),
+    ("http://10.0.0.6:8000/x", None),
+    ("http://[0:0::1]:90/", "http://[::1]:90/"),
+]
+
+
+@pytest.mark.parametrize(("url", "sent"), ASKED)
+def test_a_url_is_let_in_as_what_it_is_to_servers(url: str, sent: str | None) -> None:
+    target = Allowed(PATTERNS).target(url)
+    assert (target and target.url) == sent
+
+
+def test_a_wildcard_lets_in_no_private_address() -> None:
+    anyone = Allowed(["http://*/**", "http://*:*/**"])
+    assert anyone.target("http://93.184.215.14/") is not None
+    assert anyone.target("http://example.com/") is not None  # of which each address is looked at when it is resolved
+    for host in ("127.0.0.1", "169.254.169.254", "2852039166", "0", "[::ffff:10.0.0.1]", "[fd00::1]", "192.168.1.1"):
+        assert anyone.target(f"http://{host}/") is None
+
+
+def test_a_host_that_is_named_for_one_thing_is_anywhere_for_that_only() -> None:
+    """A wildcard beside it let in every port and path of it, though it is inside."""
+    allowed = Allowed(["https://*:*", "http://agents.default.svc/hooks"])
+    named, other = (
+        allowed.target("http://agents.default.svc/hooks"),
+        allowed.target("https://agents.default.svc:8443/x"),
+    )
+    assert named is not None
+    assert other is not None
+    assert (named.anywhere, other.anywhere) == (True, False)
+
+
+def test_nothing_is_let_in_without_a_pattern() -> None:
+    assert Allowed([]).target("https://api.openai.com/") is None
+
+
+@pytest.mark.parametrize(
+    ("address", "public"),
+    [
+        *(("8.8.8.8", True), ("2001:4860:4860::8888", True), ("64:ff9b::808:808", True)),
+        *(("10.0.0.1", False), ("100.64.0.1", False), ("224.0.0.1", False), ("fe80::1", False), ("::", False)),
+        *(("64:ff9b::a00:1", False), ("2002:a00:1::", False), ("::ffff:127.0.0.1", False)),
+    ],
+)
+def test_an_address_is_public_if_what_is_inside_of_it_is(address: str, public: bool) -> None:
+    assert is_public(ip_address(address)) is public
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        "api.openai.com",
+        "ftp://a/",
+        "https://a*b.com/",
+        "https://user@a/",
+        "https://a/?x",
+        "https://",
+        "http://a:x/",
+        "",
+    ],
+)
+def test_a_pattern_that_is_none_is_named(pattern: str) -> None:
+    with pytest.raises(ValueError, match="is not http"):
+        Allowed([pattern])

@@ -1,0 +1,127 @@
+"""Servers that are asked, as the test tells them; and processes that ask them, of one cluster in memory."""
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+from durable_streams_cluster.auth.authenticator import Guard
+from durable_streams_cluster.config.proxy import ProxyConfig
+from durable_streams_cluster.egress.allowlist import Target
+from durable_streams_cluster.egress.client import Reply, UpstreamError
+from durable_streams_cluster.egress.headers import RawHeaders
+from durable_streams_cluster.features.proxy import signed_urls
+from durable_streams_cluster.features.proxy.wiring import Proxy
+from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.telemetry.metrics import Metrics
+from tests.support import asgi
+from tests.support.asgi import Exchange
+from tests.support.virtual_time_node import World, settle
+
+SECRET = "test-secret-key-for-development"
+CONFIG = ProxyConfig((SECRET, "the-secret-before-that"), ("http://model/**",), (("model", "http://model/api"),))
+ASK = f"POST /v1/proxy?secret={SECRET}\nUpstream-URL: http://model/chat\nUpstream-Method: POST"
+
+
+class Said:
+    """An answer that comes as the test says."""
+
+    def __init__(self, status: int = 200, headers: Mapping[str, str] | None = None) -> None:
+        self.status = status
+        given = {"content-type": "text/event-stream"} if headers is None else headers
+        self.headers: RawHeaders = [(name.encode(), value.encode()) for name, value in given.items()]
+        self.closed = False
+        self.taken = 0
+        """Pieces that somebody took."""
+        self._pieces: asyncio.Queue[bytes | UpstreamError | None] = asyncio.Queue()
+
+    def say(self, *pieces: bytes) -> "Said":
+        for each in pieces:
+            self._pieces.put_nowait(each)
+        return self
+
+    def end(self) -> "Said":
+        self._pieces.put_nowait(None)
+        return self
+
+    def fail(self, error: UpstreamError) -> None:
+        self._pieces.put_nowait(error)
+
+    async def pieces(self) -> AsyncIterator[bytes]:
+        while (piece := await self._pieces.get()) is not None:
+            if isinstance(piece, UpstreamError):
+                raise piece
+            self.taken += 1
+            yield piece
+
+    def close(self) -> None:
+        self.closed = True
+
+
+class Servers:
+    """Answers one request after the other; keeps what was asked."""
+
+    def __init__(self, *answers: Said | UpstreamError) -> None:
+        self.answers = list(answers)
+        self.asked: list[tuple[str, str, dict[bytes, bytes], bytes]] = []
+
+    async def ask(self, method: str, target: Target, headers: RawHeaders, body: bytes) -> Reply:
+        self.asked.append((method, target.url, dict(headers), body))
+        answer = self.answers.pop(0)
+        if isinstance(answer, UpstreamError):
+            raise answer
+        return answer
+
+    async def aclose(self) -> None:
+        pass
+
+
+class Process:
+    """One process of the cluster: a gateway with a proxy behind it."""
+
+    def __init__(
+        self, world: World, *answers: Said | UpstreamError, seed: int = 1, guard: Guard | None = None, **config: Any
+    ) -> None:
+        self.servers = Servers(*answers)
+        self.app = GatewayApp(world.streams, world.limits, world.clock, Random(seed), Metrics(), guard)
+        told = replace(CONFIG, **config)
+        self.proxy = Proxy(told, self.app, world.streams, world.limits, world.clock, Random(seed), self.servers)
+
+    async def ask(self, request: str) -> Exchange:
+        """Send a request and wait for its whole answer."""
+        exchange = asgi.parse(request if "\n\n" in request else f"{request}\n\n")
+        exchange.begin(self.app)
+        await exchange.finish()
+        return exchange
+
+    async def begin(self, request: str) -> Exchange:
+        """Send a request; everything happens that needs no time to pass."""
+        exchange = asgi.parse(request if "\n\n" in request else f"{request}\n\n")
+        exchange.begin(self.app)
+        await settle()
+        return exchange
+
+    async def url(self) -> str:
+        """Have the server asked; the signed URL of its answer, without the host."""
+        made = await self.ask(ASK)
+        assert made.status == 201, asgi.shown(made)
+        return where(made)
+
+    async def die(self) -> None:
+        """As after SIGKILL: nothing of it happens any more."""
+        tasks = [task for task in asyncio.all_tasks() if task.get_name().startswith("proxy")]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def where(made: Exchange) -> str:
+    """The path and query of its ``Location``."""
+    location = made.header(b"location")
+    assert location is not None
+    return location.decode().removeprefix("http://h")
+
+
+def signed(response: str, expires_s: int, secret: str = SECRET) -> str:
+    return f"/v1/proxy/{response}?expires={expires_s}&signature={signed_urls.sign(secret, response, str(expires_s))}"

@@ -1,0 +1,69 @@
+"""What is asked for comes to one form, and what breaks a rule is told which."""
+
+import json
+from typing import Any
+
+import pytest
+
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.features.subscriptions import schemas
+from durable_streams_cluster.features.subscriptions.model import Wanted
+from durable_streams_cluster.features.subscriptions.schemas import Ack, Report
+
+HOOK = {"type": "webhook", "webhook": {"url": "https://worker.test/hook"}}
+PULL = {"type": "pull-wake", "wake_stream": "wake/pool"}
+
+
+def wanted(**given: Any) -> Wanted:
+    return schemas.wanted(json.dumps(given).encode(), 1024)
+
+
+def test_one_form() -> None:
+    expected = Wanted("webhook", "events/*", ("a", "b/c"), "https://worker.test/hook")
+    assert wanted(**HOOK, pattern="/events/*/", streams=["/b/c", "a", "a/"], wake_stream="ignored") == expected
+    assert wanted(**PULL, streams=["a"], lease_ttl_ms=1000, description="text") == Wanted(
+        "pull-wake", streams=("a",), wake_stream="wake/pool", lease_ttl_ms=1000, description="text"
+    )
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        ({}, "body: is not what is asked for: Object missing required field `type`"),
+        ({"type": "email", "pattern": "a"}, "Invalid enum value 'email' - at `$.type`"),
+        ({"type": "webhook", "pattern": "a"}, "webhook: is needed for a webhook"),
+        ({"type": "pull-wake", "pattern": "a"}, "wake_stream: is needed for pull-wake"),
+        (HOOK, "pattern: or streams is needed"),
+        ({**HOOK, "pattern": "/"}, "pattern: or streams is needed"),
+        ({**HOOK, "pattern": "user-*"}, "pattern: 'user-*': an asterisk is a whole segment"),
+        ({**HOOK, "pattern": "a/../b"}, "pattern: has a '.' or '..' segment"),
+        ({**HOOK, "pattern": "__ds/*"}, "pattern: begins with __ds"),
+        ({**HOOK, "streams": ["a", "a//b"]}, "streams: has an empty segment"),
+        ({**HOOK, "streams": [5]}, "Expected `str`, got `int` - at `$.streams[0]`"),
+        ({**HOOK, "streams": [str(number) for number in range(1_001)]}, "streams: names more than 1000 streams"),
+        ({**HOOK, "pattern": "a", "lease_ttl_ms": 999}, "lease_ttl_ms: must be an integer from 1000 to 600000"),
+        ({**HOOK, "pattern": "a", "lease_ttl_ms": 600_001}, "lease_ttl_ms: must be"),
+        ({**HOOK, "pattern": "a", "description": "x" * 1025}, "description: is longer than 1024"),
+        ({**PULL, "streams": ["wake/pool"]}, "wake_stream: is one of streams"),
+    ],
+)
+def test_what_breaks_a_rule(given: dict[str, Any], said: str) -> None:
+    with pytest.raises(BadRequest) as caught:
+        wanted(**given)
+    assert said in str(caught.value)
+    assert caught.value.code == "INVALID_REQUEST"
+
+
+def test_what_workers_say() -> None:
+    assert schemas.streams(b'{"streams": ["b", "/a/"]}', 99) == ("a", "b")
+    assert schemas.worker(b'{"worker": "Ada"}') == "Ada"
+    said = b'{"wake_id": "w", "generation": 7, "acks": [{"stream": "a", "offset": "1_2"}], "done": true, "new": 1}'
+    assert schemas.report(said) == Report("w", 7, [Ack("1_2", "a")], True)
+
+
+@pytest.mark.parametrize("body", [b"", b"[]", b"{", b'{"worker": ""}', b'{"worker": 5}', b"\xff", b"[" * 100_000])
+def test_what_they_do_not_say(body: bytes) -> None:
+    for read in (schemas.worker, schemas.report, lambda each: schemas.streams(each, 99)):
+        with pytest.raises(BadRequest) as caught:
+            read(body)
+        assert caught.value.code == "INVALID_REQUEST"

@@ -1,0 +1,75 @@
+"""Gateways hear what is said at the node that they call, and it hears them (``Share``)."""
+
+import asyncio
+from collections.abc import AsyncGenerator
+
+from durable_streams_client.transport.grpc.transport import GrpcTransport, Said
+from durable_streams_cluster.grpc_api import broadcast
+from durable_streams_cluster.transport.broadcast import Spreading
+from durable_streams_proto.v1 import streams_pb2 as pb
+from tests.cluster.auth.factories import looped
+from tests.cluster.grpc_api.harness import served
+from tests.support.virtual_time_node import settle
+
+
+class Gateway:
+    """One call of it."""
+
+    def __init__(self, target: str) -> None:
+        self.transport = GrpcTransport([target])
+        self.said: asyncio.Queue[Said] = asyncio.Queue()
+        self.heard = self.transport.share(self._saying())
+
+    async def _saying(self) -> AsyncGenerator[Said, None]:
+        while True:
+            yield await self.said.get()
+
+    async def aclose(self) -> None:
+        await self.heard.aclose()
+        await self.transport.aclose()
+
+
+@looped
+async def test_gateways_hear_each_other_and_the_node() -> None:
+    async with served() as node:
+        here: asyncio.Queue[tuple[str, bytes]] = asyncio.Queue()
+        node.calls.spreading.join(here, lambda where, words: here.put_nowait((where, words)))
+        one, other = Gateway(node.target), Gateway(node.target)
+        first, second = asyncio.ensure_future(anext(one.heard)), asyncio.ensure_future(anext(other.heard))
+        one.said.put_nowait([("a", b"one"), ("b", b"two")])
+        assert [await here.get(), await here.get()] == [("a", b"one"), ("b", b"two")]
+        while not second.done():  # It may have called after that was said.
+            node.calls.spreading.say(here, "c", b"three")
+            await asyncio.wait([second], timeout=0.05)
+        assert second.result()[-1] == ("c", b"three")
+        assert ("c", b"three") in await first
+        assert here.empty(), "nobody hears himself"
+        node.calls.drain()
+        assert all([each == [("c", b"three")] async for each in one.heard]), "it ends"
+        assert set(node.calls.spreading._joined) == {here}
+        one.said.put_nowait([("a", b"four")])
+        await settle()
+        assert one.said.qsize() == 1, "nobody takes it for a call that has ended"
+        await one.aclose()
+        await other.aclose()
+
+
+@looped
+async def test_who_takes_nothing_loses_what_is_oldest() -> None:
+    spreading, written, takes = Spreading(), list[pb.Said](), asyncio.Event()
+    call = broadcast.Sharing(spreading)
+
+    async def write(said: pb.Said) -> None:
+        await takes.wait()
+        written.append(said)
+
+    running = asyncio.ensure_future(call.run(asyncio.Event().wait, write))
+    await asyncio.sleep(0)
+    for number in range(3 * broadcast.MOST_WAITING):
+        call._hand_on([("a", b"%d" % number)])
+    takes.set()
+    await settle()
+    assert written[-1].words[0].words == b"%d" % (3 * broadcast.MOST_WAITING - 1)
+    call.end()
+    await running
+    assert spreading._joined == {}

@@ -1,0 +1,40 @@
+"""What is left of a connection."""
+
+import gc
+
+import pytest
+
+from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.http_server.connection import Connection
+from durable_streams_cluster.server.embedded import EmbeddedNode
+from tests.cluster.http_server.harness import run, serving, until
+
+PUT = b"PUT /v1/stream/s HTTP/1.1\r\nhost: a\r\ncontent-type: text/plain\r\ncontent-length: 0\r\n\r\n"
+REQUESTS = {
+    "append": b"POST /v1/stream/s HTTP/1.1\r\nhost: a\r\ncontent-type: text/plain\r\ncontent-length: 3\r\n\r\nabc",
+    "read": b"GET /v1/stream/s HTTP/1.1\r\nhost: a\r\n\r\n",
+    "live": b"GET /v1/stream/s?offset=now&live=sse HTTP/1.1\r\nhost: a\r\n\r\n",
+}
+
+
+@pytest.mark.parametrize("request_", REQUESTS.values(), ids=REQUESTS)
+def test_a_connection_that_ended_is_forgotten_at_once(request_: bytes) -> None:
+    """In a circle it stays until garbage is collected, which a node does seldom."""
+
+    @run
+    async def test() -> None:
+        async with EmbeddedNode(None) as node, serving(node.asgi, Limits()) as world:
+            client = await world.connect()
+            client.send(PUT)
+            assert await client.status() == 201
+            client.send(request_)
+            assert (await client.reader.readline()).startswith(b"HTTP/1.1 20")
+            gc.collect()
+            gc.disable()
+            try:
+                client.writer.close()
+                await until(lambda: not [each for each in gc.get_objects() if isinstance(each, Connection)])
+            finally:
+                gc.enable()
+
+    test()

@@ -1,0 +1,28 @@
+"""Free memory goes back to the system."""
+
+import ctypes
+
+import pytest
+
+from durable_streams_cluster.net.listener import give_back
+from tests.support.server_process import resident_mb
+
+LIBRARY = ctypes.CDLL(None)
+PIECE = 100_000
+"""Smaller than what the C library asks the system for, and returns, by itself."""
+PIECES = 1000
+
+
+@pytest.mark.skipif(not hasattr(LIBRARY, "malloc_trim"), reason="glibc's only")
+def test_what_is_free_before_something_used_is_returned() -> None:
+    LIBRARY.malloc.restype, LIBRARY.malloc.argtypes = ctypes.c_void_p, [ctypes.c_size_t]
+    LIBRARY.free.restype, LIBRARY.free.argtypes = None, [ctypes.c_void_p]
+    *pieces, last = [LIBRARY.malloc(PIECE) for _ in range(PIECES)]
+    for piece in pieces:
+        ctypes.memset(piece, 1, PIECE)
+    for piece in pieces:
+        LIBRARY.free(piece)
+    before = resident_mb()
+    give_back()
+    assert before - resident_mb() > PIECES * PIECE / 2**20 / 2
+    LIBRARY.free(last)

@@ -1,0 +1,332 @@
+"""What a leader dropped without a word is given to it again, however much else it answers meanwhile."""
+
+import pytest
+
+from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MIB
+from durable_streams_cluster.raft import Entry, EntryId, EntryKind, Membership
+from durable_streams_cluster.raft.messages import AppendEntries, Heartbeat, TimeoutNow, entry_crc
+from durable_streams_cluster.replica import proposer
+from durable_streams_cluster.replica.cluster_time import Now
+from durable_streams_cluster.replica.effects import Effects
+from durable_streams_cluster.replica.forwarding import BYTES_PER_TICK, GIVE_AGAIN_TICKS
+from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.messages import AskRead, Forward, ReadAnswer, Reason, Refused
+from durable_streams_cluster.replica.read_barrier import Barrier, Barriers
+from durable_streams_cluster.replica.replica import Replica
+from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
+from durable_streams_cluster.storage.memory import MemoryKv
+from durable_streams_cluster.streams.commands import Delete, grows
+from tests.cluster.replica.harness import append, create
+from tests.cluster.replica.three_replicas import Trio
+
+LEADER, HERE, NEXT = NodeId("n1"), NodeId("n2"), NodeId("n3")
+TERM = Term(1)
+
+
+class Follower:
+    """A replica that follows a leader played by the test."""
+
+    def __init__(self, life: int = 9) -> None:
+        self.kv = MemoryKv()
+        members = Membership.of(LEADER, HERE, "n3")
+        self.replica = Replica(Place(HERE, members, life), self.kv, Now(0, 0), random=lambda _: 0)
+        self.last = EntryId(Term(0), Index(0))
+        self.leader_has = Index(0)
+        self.replica.deliver(LEADER, [Heartbeat(TERM, Index(0), 0)])
+        self.turn()
+
+    def turn(self) -> Effects:
+        effects = self.replica.turn(Now(0, 0))
+        self.kv.write(effects.batch)
+        self.replica.written()
+        if effects.must_sync:
+            self.replica.durable(effects.ticket)
+        return effects
+
+    def tick(self) -> Effects:
+        """The leader is there, and time passes."""
+        self.replica.tick()
+        self.replica.deliver(LEADER, [Heartbeat(TERM, self.last.index, 0, 0, self.leader_has)])
+        return self.turn()
+
+    def commit(self, proposal: Proposal, turns: int = 2) -> Effects:
+        """The leader puts one into the log; in the second of two turns it is durable, and applied."""
+        index = Index(self.last.index + 1)
+        bare = Entry(TERM, index, EntryKind.COMMANDS, 1, 0, 0, encode_proposals([proposal]))
+        entry = Entry(TERM, index, EntryKind.COMMANDS, 1, 0, 0, bare.data, entry_crc(GroupId(1), bare))
+        self.replica.deliver(LEADER, [AppendEntries(TERM, self.last, (entry,), index)])
+        self.last = EntryId(TERM, index)
+        return [self.turn() for _ in range(turns)][-1]
+
+
+def forwarded(effects: Effects) -> list[Proposal]:
+    letters = [each.message for each in effects.outbox if isinstance(each.message, Forward)]
+    return [proposal for letter in letters for proposal in letter.proposals]
+
+
+def refused(answers: list[Refused]) -> list[tuple[Reason, tuple[int, ...]]]:
+    return [(each.reason, each.sequences) for each in answers]
+
+
+def test_a_write_is_given_again_though_others_are_answered() -> None:
+    follower = Follower()
+    follower.replica.propose(Delete("dropped"), "dropped", 0)
+    (dropped,) = forwarded(follower.turn())
+    again: list[Proposal] = []
+    for number in range(2 * GIVE_AGAIN_TICKS):
+        follower.replica.propose(Delete(f"{number}"), number, 0)
+        (other,) = (each for each in forwarded(follower.turn()) if each != dropped)
+        follower.commit(other)
+        again += forwarded(follower.tick())
+        if dropped in again:
+            return
+    raise AssertionError("it waits until it is given up")
+
+
+def test_what_is_only_late_is_not_given_again() -> None:
+    """Where disks are slow the log is long, and all that waits would be in it again and again: ever less is in time."""
+    follower = Follower()
+    follower.replica.propose(Delete("s"), "mine", 0)
+    (mine,) = forwarded(follower.turn())
+    follower.leader_has = Index(3)
+    for _ in range(5 * GIVE_AGAIN_TICKS):
+        assert not forwarded(follower.tick())
+    for number in range(3):
+        assert not forwarded(follower.turn())
+        follower.commit(Proposal(Origin(77, number + 1), Delete("other")))
+    assert forwarded(follower.tick()) == [mine], "it is not where it would be"
+
+
+def test_a_large_write_is_not_given_again_while_it_is_under_way() -> None:
+    follower = Follower()
+    follower.replica.propose(append("s", bytes(16 * MIB)), "large", 0)
+    assert forwarded(follower.turn())
+    for _ in range(GIVE_AGAIN_TICKS + 16 * MIB // BYTES_PER_TICK):
+        assert not forwarded(follower.tick())
+    assert any(forwarded(follower.tick()) for _ in range(3)), "a peer may have dropped it"
+
+
+def test_nothing_small_overtakes_what_found_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After an election all that waits is given to the next leader in one letter. It took the small batches out of the
+    middle of it, and refused the large ones in front of them: given again, they came behind."""
+    monkeypatch.setattr(proposer, "MAX_INFLIGHT_BYTES", 6_000)
+    trio = Trio().boot()
+    sizes = (3_000, 3_000, 10, 3_000, 10)
+    letter = tuple(Proposal(Origin(77, number), append("s", bytes(size))) for number, size in enumerate(sizes, 1))
+    assert refused(trio.leader.replica.group.lead.take(Forward(letter))) == [(Reason.OVERLOADED, (2, 3, 4, 5))]
+    trio.settle()
+    assert refused(trio.leader.replica.group.lead.take(Forward(letter[1:]))) == [(Reason.OVERLOADED, (4, 5))]
+
+
+def carried(trio: Trio, sender: str, effects: Effects) -> None:
+    """What it forwards arrives, and nothing else."""
+    for each in effects.outbox:
+        if isinstance(each.message, Forward):
+            trio.nodes[each.to].replica.deliver(NodeId(sender), [each.message])
+
+
+def test_writes_keep_their_order_while_a_leader_tries_to_hand_over() -> None:
+    """It refused one, gave the hand-over up, and took the next: the first came behind it."""
+    trio = Trio().boot()
+    trio.done(create("s"))
+    leader = trio.leader
+    here, hangs = (name for name, node in trio.nodes.items() if node is not leader)
+    trio.passes = lambda sender, to, message: not isinstance(message, TimeoutNow)
+    assert leader.replica.group.transfer_to(NodeId(hangs))
+    trio.tick(29)
+    assert not leader.replica.group.core.may_propose
+    writer = trio.nodes[here]
+    writer.propose(append("s", b"first,"), "first")
+    carried(trio, here, writer.turn())
+    answer = leader.turn()
+    writer.propose(append("s", b"second,"), "second")
+    carried(trio, here, writer.turn())
+    leader.steady_ms += 50
+    leader.replica.tick()
+    assert leader.replica.group.core.may_propose
+    trio._send(leader.replica.group.place.node, answer)
+    trio.tick(3)
+    assert writer.content("s") == b"first,second,"
+
+
+def test_nothing_is_taken_behind_a_letter_that_was_dropped() -> None:
+    """The leader's store took no write, and so much waited there. What was dropped came three seconds later."""
+    trio = Trio().boot()
+    trio.done(create("s"))
+    here = next(name for name, node in trio.nodes.items() if node is not trio.leader)
+    writer = trio.nodes[here]
+    trio.passes = lambda sender, to, message: not isinstance(message, Forward)
+    writer.propose(append("s", b"first,"), "first")
+    trio.round()
+    trio.passes = lambda sender, to, message: True
+    writer.propose(append("s", b"second,"), "second")
+    trio.tick(5)
+    assert writer.content("s") == b"first,second,"
+
+
+def test_nothing_is_taken_behind_a_letter_that_found_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proposer, "MAX_INFLIGHT_BYTES", 6_000)
+    leader = Trio().boot().leader.replica.group.lead
+    small, large = (Proposal(Origin(77, number), append("s", bytes(size))) for number, size in enumerate((0, 9_000), 1))
+
+    def letter(proposal: Proposal, run: int, number: int) -> Forward:
+        return Forward((proposal,), Term(0), run, number)
+
+    assert not leader.take(letter(small, 1, 0))
+    assert refused(leader.take(letter(large, 2, 0))) == [(Reason.OVERLOADED, (2,))]
+    assert refused(leader.take(letter(small, 2, 1))) == [(Reason.OVERLOADED, (1,))]
+    assert not leader.take(letter(small, 1, 1)), "of an earlier run: it was given again since"
+    assert not leader.take(letter(small, 3, 0))
+
+
+@pytest.mark.parametrize("reason", [Reason.OVERLOADED, Reason.FULL])
+def test_a_write_whose_refusal_was_lost_does_not_come_behind_a_later_one(reason: Reason) -> None:
+    """The later one was taken, and the first given again when it seemed lost: both were acknowledged."""
+    trio = Trio().boot()
+    trio.done(create("s"))
+    leader = trio.leader.replica.group.lead
+    writer = next(node for node in trio.nodes.values() if node is not trio.leader)
+    trio.passes = lambda sender, to, message: not isinstance(message, Refused)
+    leader.refuses = lambda command, size: reason
+    writer.propose(append("s", b"first,"), "first")
+    trio.tick()
+    trio.passes = lambda sender, to, message: True
+    leader.refuses = lambda command, size: None
+    writer.propose(append("s", b"second,"), "second")
+    trio.tick(2 * GIVE_AGAIN_TICKS)
+    writer.propose(append("s", b"third,"), "third")
+    trio.tick(2)
+    assert writer.content("s") == b"first,third,", "the second was refused"
+    assert not writer.replica.group.pending
+
+
+def test_where_no_disk_has_room_writes_are_refused_at_once_also_after_an_election() -> None:
+    """What may be in a log comes again and again, for 15 s. What came since did, too, and so never ended."""
+    trio = Trio().boot()
+    trio.done(create("s"))
+    former, writer = trio.leader, trio.nodes["n3"]
+    assert former is trio.nodes["n1"]
+    for node in trio.nodes.values():
+        node.replica.group.lead.refuses = lambda command, _: Reason.FULL if grows(command) else None
+    trio.cut = {"n1"}
+    writer.replica.lost(NodeId("n1"))
+    told = list[object]()
+    carry_out = writer.carry_out
+
+    def noted(effects: Effects) -> None:
+        carry_out(effects)
+        told.extend(token for token, _ in effects.refusals)
+
+    writer.carry_out = noted  # type: ignore[method-assign]
+    given = list[object]()
+    for tick in range(100):
+        for number in range(50):
+            given.append((tick, number))
+            writer.propose(append("s", bytes(MAX_ENTRY_BYTES // 20)), given[-1])
+        trio.tick()
+    assert len(told) > len(given) - 500
+    writer.propose(Delete("s"), "room")
+    trio.tick(2)
+    assert "room" in writer.answers
+
+
+def test_a_former_leader_that_refuses_late_changes_no_order() -> None:
+    """It refused the second of two, when the next leader had refused both: that one took the second first."""
+    follower = Follower()
+    for name in ("first", "second"):
+        follower.replica.propose(append("s", name.encode()), name, 0)
+        follower.turn()
+    follower.replica.deliver(NEXT, [Heartbeat(Term(2), Index(0), 0)])
+    assert len(forwarded(follower.turn())) == 2
+    follower.replica.deliver(LEADER, [Refused(Reason.NOT_LEADER, (2,), 9, 2, 2)])
+    assert not forwarded(follower.tick())
+
+
+def test_what_was_sent_to_a_leader_of_another_term_is_not_taken() -> None:
+    """It may be behind what that one refused; whoever sent it gives all of it to the leader of this term."""
+    leader = Trio().boot().leader.replica.group
+    letter = (Proposal(Origin(77, 1), append("s", b"x")),)
+    assert refused(leader.lead.take(Forward(letter, Term(leader.core.term + 1)))) == [(Reason.NOT_LEADER, (1,))]
+    assert not leader.lead.take(Forward(letter, leader.core.term))
+
+
+def test_a_question_is_asked_again_though_writes_are_answered() -> None:
+    follower = Follower()
+    follower.replica.read(Barrier("dropped", 0))
+    questions = [each for each in follower.turn().outbox if isinstance(each.message, AskRead)]
+    assert len(questions) == 1
+    for number in range(2 * GIVE_AGAIN_TICKS):
+        follower.replica.propose(Delete(f"{number}"), number, 0)
+        follower.commit(forwarded(follower.turn())[-1])
+        asked = [each.message for each in follower.tick().outbox if isinstance(each.message, AskRead)]
+        if asked:
+            follower.replica.deliver(LEADER, [ReadAnswer(asked[0].number, follower.last.index)])
+            follower.turn()
+            assert not follower.replica.group.pending
+            return
+    raise AssertionError("it waits until it is given up")
+
+
+def test_nothing_overtakes_a_large_write_nor_is_overtaken_by_it() -> None:
+    """It travels apart from others: one that was sent behind it came before it, and both were acknowledged."""
+    follower = Follower()
+    commands = [append("s", bytes(size)) for size in (10, 20, 2 * MIB, 3 * MIB, 30, 40)]
+    for number, command in enumerate(commands):
+        follower.replica.propose(command, number, 0)
+    given = []
+    while letter := forwarded(follower.turn()):
+        given.append([each.command for each in letter])
+        assert not forwarded(follower.turn()), "it waits for what is under way"
+        effects = [follower.commit(proposal, turns=1) for proposal in letter]
+        assert effects[-1].more == (len(given) < 4)
+    assert given == [commands[:2], commands[2:3], commands[3:4], commands[4:]]
+
+
+def test_what_an_earlier_life_is_told_is_nothing_to_this_one() -> None:
+    follower = Follower()
+    follower.replica.propose(Delete("s"), "mine", 0)
+    follower.replica.read(Barrier("read", 0))
+    sent = follower.turn().outbox
+    (question,) = (each.message for each in sent if isinstance(each.message, AskRead))
+    earlier = Follower(life=8)
+    earlier.replica.read(Barrier("read", 0))
+    (before,) = (each.message for each in earlier.turn().outbox if isinstance(each.message, AskRead))
+    follower.replica.deliver(LEADER, [Refused(Reason.OVERLOADED, (1,), 8), ReadAnswer(before.number, Index(0))])
+    effects = follower.turn()
+    assert (effects.refusals, follower.replica.group.pending) == ([], 2)
+    follower.replica.deliver(LEADER, [Refused(Reason.OVERLOADED, (1,), 9), ReadAnswer(question.number, Index(0))])
+    assert follower.turn().refusals == [("mine", Reason.OVERLOADED)]
+    assert not follower.replica.group.pending
+
+
+def test_a_leader_that_cannot_commit_appends_its_writes_once_and_no_more_than_has_room(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It appended all that waited again every three seconds, for as long as the others answered heartbeats only."""
+    monkeypatch.setattr(proposer, "MAX_INFLIGHT_BYTES", 6_000)
+    trio = Trio().boot()
+    trio.done(create("s"))
+    leader = trio.leader
+    trio.passes = lambda sender, to, message: not (isinstance(message, AppendEntries) and message.entries)
+    for number in range(10):
+        leader.propose(append("s", b"%d" % number + bytes(1_999)), number)
+        trio.tick()
+    trio.tick(3 * GIVE_AGAIN_TICKS)
+    assert trio.leader is leader
+    log = leader.replica.group.core.log
+    assert log.last - log.committed <= 4
+    trio.passes = lambda *_: True
+    trio.tick(20)
+    assert leader.content("s") == b"".join(b"%d" % number + bytes(1_999) for number in range(10))
+
+
+def test_reads_that_were_given_up_at_a_node_that_stays_behind_leave_nothing() -> None:
+    barriers = Barriers(1)
+    for now_ms in range(100):
+        barriers.add(Barrier(now_ms, now_ms))
+        asked = barriers.ask()
+        assert asked is not None
+        barriers.answered(asked[0], Index(10))
+        barriers.give_up(now_ms + 1)
+    assert not barriers._reached

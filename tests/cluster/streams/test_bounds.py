@@ -1,0 +1,93 @@
+"""Bounds that the machine itself keeps, so that every replica keeps them alike."""
+
+import pytest
+
+from durable_streams_cluster.common.limits import MAX_FORKS_PER_STREAM, MAX_PRODUCERS_PER_STREAM
+from durable_streams_cluster.streams import commands as c
+from durable_streams_cluster.streams import forks, retention
+from durable_streams_cluster.streams.offsets import MAX_PART, START
+from durable_streams_cluster.streams.outcomes import Appended, Created, ForkRefused, StreamFull, TooManyProducers
+from tests.cluster.streams.harness import Machine
+
+
+def produce(machine: Machine, number: int, seq: int = 0) -> object:
+    producer = c.Producer(f"p{number}", 0, seq)
+    return machine.apply(c.Append("s", "text/plain", b"x", False, None, producer))
+
+
+def create(path: str, fork: c.Fork | None = None) -> c.Create:
+    return c.Create(path, "text/plain", None, None, False, b"", fork)
+
+
+def test_a_stream_remembers_so_many_producers() -> None:
+    machine = Machine(turn_length=None)
+    machine.apply(create("s"))
+    for number in range(MAX_PRODUCERS_PER_STREAM):
+        assert isinstance(produce(machine, number), Appended)
+    assert produce(machine, MAX_PRODUCERS_PER_STREAM) == TooManyProducers(MAX_PRODUCERS_PER_STREAM)
+    repeated = produce(machine, 0)
+    assert isinstance(repeated, Appended), "those it knows go on"
+    assert repeated.duplicate
+    assert isinstance(produce(machine, 0, seq=1), Appended)
+    assert isinstance(machine.apply(c.Append("s", "text/plain", b"x", False, None, None)), Appended)
+
+
+def test_a_stream_has_so_many_forks_at_a_time() -> None:
+    machine = Machine(turn_length=None)
+    machine.apply(create("s"))
+    for number in range(MAX_FORKS_PER_STREAM):
+        assert isinstance(machine.apply(create(f"f{number}", c.Fork("s", None, 0))), Created)
+    refused = machine.apply(create("more", c.Fork("s", None, 0)))
+    assert isinstance(refused, ForkRefused)
+    assert refused.field == "Stream-Forked-From"
+    machine.apply(c.Delete("f7"))
+    assert isinstance(machine.apply(create("more", c.Fork("s", None, 0))), Created)
+
+
+def test_a_stream_has_so_many_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "MOST_GAPS", 1)
+    machine = Machine()
+    machine.apply(create("s"))
+    for number in range(3):
+        for body in (b"fork", b"rest"):
+            machine.apply(c.Append("s", "text/plain", body, False, None, None))
+            if body == b"fork":
+                machine.apply(create(f"f{number}", c.Fork("s", None, 0)))
+        ref, meta = machine.found("s")
+        machine.apply(c.Trim("s", ref.id, meta.tail))
+    assert len(machine.found("s")[1].gaps) == 1
+    assert [body for _, body in machine.read("f2", machine.found("f2")[1].head_offset)] == [b"fork"]
+    for number in range(3):
+        machine.apply(c.Delete(f"f{number}"))
+    assert machine.found("s")[1].stored == 0, "the last fork to go frees all"
+
+
+def test_a_message_to_fork_at_is_looked_for_only_so_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every replica looks for it, and applies nothing else meanwhile: seconds, for some of an append's 16 MiB."""
+    monkeypatch.setattr(forks, "MOST_STEPS", 7)
+    machine = Machine(turn_length=None)
+    json = "application/json"
+    machine.apply(c.Create("s", json, None, None, False, b'[[1],[2]],{"a":[],"b":{}},' + b"1," * 5 + b"1", None))
+
+    def fork(path: str, messages: int) -> object:
+        return machine.apply(c.Create(path, json, None, None, False, b"", c.Fork("s", START, messages)))
+
+    assert isinstance(fork("near", 3), Created)
+    refused = fork("far", 4)
+    assert refused == ForkRefused("Stream-Fork-Sub-Offset", "lies behind too many small values within one append")
+    machine.level = c.REACHES - 1
+    assert isinstance(fork("far", 4), Created), "builds before have no bound"
+
+
+@pytest.mark.parametrize(("body", "fits"), [(b"", True), (b"x", True), (b"xx", False)])
+def test_a_stream_ends_where_offsets_do(body: bytes, fits: bool) -> None:
+    machine = Machine(turn_length=None)
+    machine.apply(create("s"))
+    machine.apply(c.Append("s", "text/plain", b"x", False, None, None))
+    ref, meta = machine.found("s")
+    meta = type(meta)(**{field: getattr(meta, field) for field in meta.__struct_fields__} | {"tail": MAX_PART - 1})
+    assert retention.limit(meta) == MAX_PART
+    assert retention.most(meta) == MAX_PART
+    machine.store._metas[ref] = meta
+    outcome = machine.apply(c.Append("s", "text/plain", body, True, None, None))
+    assert isinstance(outcome, Appended if fits else StreamFull)

@@ -1,0 +1,19 @@
+"""Pauses of Python's search for cycles."""
+
+import gc
+
+from durable_streams_cluster.telemetry.metrics import LAG_BUCKETS_S, CollectorWatch, Histogram
+
+
+def test_what_is_looked_at_seldom_is_timed_until_it_is_stopped() -> None:
+    seconds, now = Histogram(LAG_BUCKETS_S), iter(range(0, 10**12, 7_000_000))
+    watch = CollectorWatch(lambda: next(now), seconds)
+    watch.start()
+    gc.collect(2)
+    assert (seconds.count, round(seconds.total, 6)) == (1, 0.007)
+    gc.collect(0)
+    assert seconds.count == 1, "of the youngest it is no pause"
+    watch.stop()
+    gc.collect(2)
+    assert seconds.count == 1
+    watch.stop()

@@ -1,0 +1,108 @@
+"""One trace from a gateway through gRPC into a node, as whoever collects traces gets it; and nodes without."""
+
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent import futures
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc
+import httpx
+import pytest
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
+    ExportTraceServiceRequest,
+    ExportTraceServiceResponse,
+)
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2_grpc import (
+    TraceServiceServicer,
+    add_TraceServiceServicer_to_server,
+)
+from opentelemetry.proto.trace.v1.trace_pb2 import Span
+
+from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.telemetry import tracing
+from tests.support.gateway_process import GatewayServer
+from tests.support.server_process import LOOPBACK, Server, free_ports, running
+
+TEXT = {"Content-Type": "text/plain"}
+TRACE = f"{7:032x}"
+
+
+class Collector(TraceServiceServicer):
+    """Keeps what it gets, by service and name."""
+
+    def __init__(self) -> None:
+        self.spans: dict[tuple[str, str], Span] = {}
+        self.came = threading.Event()
+
+    def Export(self, request: ExportTraceServiceRequest, context: Any) -> ExportTraceServiceResponse:  # noqa: N802
+        for resource in request.resource_spans:
+            service = next(
+                each.value.string_value for each in resource.resource.attributes if each.key == "service.name"
+            )
+            for scope in resource.scope_spans:
+                self.spans |= {(service, span.name): span for span in scope.spans if span.trace_id.hex() == TRACE}
+        return ExportTraceServiceResponse()
+
+
+@contextmanager
+def collecting() -> Iterator[tuple[Collector, int]]:
+    server, collector = grpc.server(futures.ThreadPoolExecutor(2)), Collector()
+    add_TraceServiceServicer_to_server(collector, server)
+    port = server.add_insecure_port(f"{LOOPBACK}:0")
+    server.start()
+    try:
+        yield collector, port
+    finally:
+        server.stop(None).wait()
+
+
+def traced(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://{LOOPBACK}:{port}")
+
+
+class TracedServer(Server):
+    def environment(self) -> dict[str, str]:
+        return super().environment() | {"DURABLE_STREAMS_TRACES": "true"}
+
+
+class TracedGateway(GatewayServer):
+    def environment(self) -> dict[str, str]:
+        return super().environment() | {"DURABLE_STREAMS_TRACES": "true", "OTEL_SERVICE_NAME": "front"}
+
+
+def test_a_trace_goes_from_a_gateway_into_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with collecting() as (collector, port):
+        traced(monkeypatch, port)
+        with running(TracedServer(tmp_path / "node")) as node:
+            target = f"{LOOPBACK}:{node.ports['grpc']}"
+            with running(TracedGateway(tmp_path / "gateway", [target])) as gateway:
+                url = gateway.stream("s")
+                assert httpx.put(url, headers=TEXT).status_code == 201
+                parent = f"00-{TRACE}-{9:016x}-01"
+                assert httpx.post(url, content=b"x", headers=TEXT | {"traceparent": parent}).status_code == 204
+        # Both have ended, and let their last spans leave before.
+        spans = collector.spans
+        request, write = spans["front", "POST /v1/stream/{path}"], spans["durable-streams", "append"]
+        assert request.parent_span_id.hex() == f"{9:016x}"
+        assert write.parent_span_id == request.span_id
+        for step in ("propose", "replicate", "sync", "apply"):
+            assert spans["durable-streams", step].parent_span_id == write.span_id
+        assert len(spans) == 6
+
+
+def test_nobody_who_takes_spans_holds_up_the_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    traced(monkeypatch, *free_ports(1))
+    with running(TracedServer(tmp_path)) as node:
+        assert httpx.put(node.stream("s"), headers=TEXT).status_code == 201
+        assert node.stop() == 0
+
+
+def test_without_opentelemetry_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "durable_streams_cluster.telemetry.otel", raising=False)
+    monkeypatch.setitem(sys.modules, "opentelemetry", None)
+    with pytest.raises(ConfigError, match=r"pip install 'durable-streams-cluster\[otel\]'"):
+        tracing.traces(wanted=True)
+    assert tracing.traces(wanted=False) is None

@@ -1,0 +1,110 @@
+"""What is said beside the log reaches everybody once: those here, and those at other nodes."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+
+import pytest
+
+from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.transport import broadcast
+from durable_streams_cluster.transport.broadcast import MARK, Spreading
+from tests.cluster.transport.harness import Node, run
+from tests.support.virtual_time_node import simulate
+
+Heard = list[tuple[str, bytes]]
+
+
+class Wire:
+    """The other nodes, who are told at once."""
+
+    def __init__(self) -> None:
+        self.told = list[bytes]()
+        self.delivered: list[Callable[[bytes], None]] = []
+
+    def tell_all(self, payload: bytes) -> None:
+        self.told.append(payload)
+        for deliver in self.delivered:
+            deliver(payload)
+
+
+def listener(node: Spreading) -> Heard:
+    heard: Heard = []
+    node.join(object(), lambda where, words: heard.append((where, words)))
+    return heard
+
+
+def test_all_others_hear_it_once() -> None:
+    async def main() -> None:
+        one, other, wire, back, raft = Spreading(), Spreading(), Wire(), Wire(), list[bytes]()
+        one.others, other.others = wire, back
+        deliver = other.before(lambda _, __, payload: raft.append(payload))
+        wire.delivered.append(lambda payload: deliver(NodeId("n1"), 1, payload))
+        me, mine = object(), Heard()
+        one.join(me, lambda where, words: mine.append((where, words)))
+        here, there = listener(one), listener(other)
+        for number in range(3):
+            one.say(me, "a", b"%d" % number)
+        said = [("a", b"0"), ("a", b"1"), ("a", b"2")]
+        assert (mine, here, there) == ([], said, [])
+        await asyncio.sleep(1)
+        assert there == said
+        assert len(wire.told) == 1, "what is said at once travels together"
+        assert back.told == [], "what was heard is not handed on"
+        deliver(NodeId("n1"), 1, b"of Raft")
+        assert raft == [b"of Raft"]
+        one.leave(me)
+        other.say(object(), "a", b"x")
+        assert mine == []
+
+    simulate(main)
+
+
+def test_much_is_not_gathered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(broadcast, "MOST_BYTES", 10)
+
+    async def main() -> None:
+        node, wire = Spreading(), Wire()
+        node.others = wire
+        for _ in range(4):
+            node.say(None, "a", b"12345")
+        assert len(wire.told) == 2
+        await asyncio.sleep(1)
+        assert len(wire.told) == 2
+
+    simulate(main)
+
+
+def test_what_cannot_be_read_hurts_nobody(caplog: pytest.LogCaptureFixture) -> None:
+    node = Spreading()
+    heard = listener(node)
+    deliver = node.before(lambda *_: None)
+    with caplog.at_level(logging.WARNING):
+        for junk in (b"", b"\xff", b"\x91\x01", b"\x91\x92\xa1\xff\xc4\x01a"):
+            deliver(NodeId("n1"), 1, MARK + junk)
+    assert heard == []
+    assert caplog.text.count("cannot be read") == 4
+
+
+def test_it_travels_beside_the_messages_of_raft_to_those_that_take_it() -> None:
+    async def main() -> None:
+        one, two, older = Node("one", "two", "older"), Node("two", "one", hears=True), Node("older", "one")
+        async with AsyncExitStack() as stack:
+            for node in (one, two, older):
+                await node.peers.start()
+                stack.push_async_callback(node.peers.stop)
+            one.peers.tell_all(b"nobody is there")
+            for node in (two, older):
+                one.dials(node)
+                node.dials(one)
+                await one.until(lambda node=node: one.is_connected(node))  # type: ignore[misc]
+                await node.until(lambda node=node: node.is_connected(one))  # type: ignore[misc]
+                node.send(one, b"a message")  # Behind what it says of itself.
+                await one.until(lambda node=node: bool(one.received[node.id]))  # type: ignore[misc]
+            one.peers.tell_all(b"words")
+            await two.until(lambda: two.received[one.id] == [b"words"])
+            one.send(older, b"a message")
+            await older.until(lambda: older.received[one.id] == [b"a message"])
+
+    run(main())

@@ -1,0 +1,98 @@
+"""What replicas tell each other fits what carries it, however much comes together."""
+
+import pytest
+
+from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MIB, PeerLimits
+from durable_streams_cluster.raft import HeartbeatReply, Message, Room, VoteReply
+from durable_streams_cluster.replica.messages import (
+    Addressed,
+    AskRead,
+    Forward,
+    PeerMessage,
+    ReadAnswer,
+    Reason,
+    Refused,
+)
+from durable_streams_cluster.replica.proposals import size_of
+from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
+from durable_streams_cluster.streams.commands import Append, Command, Compact, Create, Delete, Fork, Kept, Producer
+from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.transport import codec
+from durable_streams_cluster.transport.send_queue import Kind, Lane, Outbox
+
+N2, LAST = NodeId("n2"), 2**63 - 1
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        HeartbeatReply(Term(LAST), LAST, Room.NONE),
+        VoteReply(Term(LAST), Term(LAST), granted=True, pre=True),
+    ],
+)
+def test_a_node_that_was_stopped_answers_all_that_came_meanwhile(message: Message) -> None:
+    """Its payload was larger than one of heartbeats may be, and ended the node."""
+    outbox = Outbox(Lane.RAFT, PeerLimits())
+    told = 0
+    for to, kind, payload in codec.pack([Addressed(N2, GroupId(1), message)] * 5_000):
+        assert (to, kind) == (N2, Kind.HEARTBEAT)
+        assert outbox.put(payload, kind)
+        told += len(codec.unpack(payload).messages)
+    assert told == 5_000
+
+
+PATH = "\u20ac" * 341
+"""As long as one may be."""
+LONGEST = Append(
+    PATH, "t" * 256, b"x", True, bytes(256), Producer("\u00ff" * 256, LAST, LAST), Offset(10**16 - 1, 10**16 - 1)
+)
+FORK = Fork(PATH, Offset(10**16 - 1, 10**16 - 1), LAST)
+MANY = 20_000
+"""Writes that wait at one node, at most."""
+
+
+def forwards(command: Command) -> list[PeerMessage]:
+    """As a follower gives them."""
+    proposal = Proposal(Origin(LAST, LAST), command)
+    each = MAX_ENTRY_BYTES // size_of(command)
+    return [Forward((proposal,) * each)] * (MANY // each)
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [
+        forwards(LONGEST),
+        forwards(Create(PATH, "t" * 256, LAST, LAST, True, b"", FORK, LAST, LAST)),
+        forwards(Delete(PATH)),
+        [AskRead(LAST, (PATH,) * MANY, (PATH,) * MANY)],
+        [AskRead(LAST, (PATH,) * 100)] * 500,
+        [Refused(Reason.OVERLOADED, (LAST,) * 100)] * MANY,
+        [ReadAnswer(LAST, Index(LAST))] * MANY,
+    ],
+    ids=["appends", "creates", "deletes", "one read for many", "reads", "refusals", "answers"],
+)
+def test_whatever_clients_ask_for_fits_its_stream(messages: list[PeerMessage]) -> None:
+    """Thousands of streams with long names, created at a follower at once, ended it."""
+    boxes = {lane: Outbox(lane, PeerLimits()) for lane in Lane}
+    count = 0
+    for _, kind, payload in codec.pack(Addressed(N2, GroupId(1), message) for message in messages):
+        boxes[kind.lane].check(payload, kind)
+        count += len(codec.unpack(payload).messages)
+    assert count == len(messages)
+
+
+@pytest.mark.parametrize("size", [10, 2 * MIB])
+def test_a_part_of_a_compacted_stream_fits_its_stream(size: int) -> None:
+    """What is kept was not counted: a leader that had proposed a large part, and lost its lead, ended."""
+    command = Compact(PATH, LAST, LAST, tuple(Kept(LAST, bytes(size)) for _ in range(100_000 // size or 1)))
+    assert size_of(command) >= len(encode_proposals([Proposal(Origin(LAST, LAST), command)]))
+    ((_, kind, payload),) = codec.pack([Addressed(N2, GroupId(1), Forward((Proposal(Origin(1, 1), command),)))])
+    assert Outbox(kind.lane, PeerLimits()).put(payload, kind)
+
+
+def test_the_newest_is_last() -> None:
+    messages = [Addressed(N2, GroupId(1), HeartbeatReply(Term(1), number)) for number in range(500)]
+    payloads = [payload for _, _, payload in codec.pack(messages)]
+    found = [each for payload in payloads for each in codec.unpack(payload).messages]
+    assert [each.round for each in found if isinstance(each, HeartbeatReply)] == list(range(500))

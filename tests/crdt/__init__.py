@@ -1,1 +1,0 @@
-"""What the bytes of updates mean, and where documents are."""

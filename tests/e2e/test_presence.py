@@ -1,0 +1,64 @@
+"""``examples/presence`` in browsers, on three nodes: people and agents see the same, while a leader dies."""
+
+import asyncio
+import contextlib
+import os
+from pathlib import Path
+
+from tests.e2e import examples
+from tests.e2e.devtools import Tab, tabs
+from tests.support.cluster_process import LocalCluster
+from tests.support.server_process import running
+
+SCREENSHOTS = Path(os.environ["SCREENSHOTS"]) if "SCREENSHOTS" in os.environ else None
+"""A folder for them, to be looked at, or for the example's README."""
+SETTLED = "[...document.querySelectorAll('li')].every((each) => each.querySelectorAll('span').length === 1)"
+"""Each task has somebody: agents go to one that nobody has, until there is none."""
+
+
+def on(task: int, name: str) -> str:
+    """Whether somebody is shown there."""
+    return f"[...document.querySelectorAll('li')][{task}]?.innerText.includes('{name}')"
+
+
+async def come(tab: Tab, url: str, name: str) -> None:
+    await tab.go(url)
+    await tab.until("document.querySelectorAll('li').length === 4")
+    await tab.value("document.querySelector('input').select()")
+    await tab.call("Input.insertText", text=name)
+
+
+async def take(tab: Tab, task: int) -> None:
+    await tab.value(f"document.querySelectorAll('li')[{task}].click()")
+
+
+async def _play(folder: Path) -> None:
+    cluster = LocalCluster(folder / "cluster")
+    with contextlib.ExitStack() as stack:
+        await asyncio.to_thread(stack.enter_context, running(cluster))
+        place = await asyncio.to_thread(examples.built, "presence", folder)
+        serving = examples.served(place, cluster, {"AGENT_PAUSE": "0.5"})
+        url = await asyncio.to_thread(stack.enter_context, serving)
+        for name in ("one", "other"):
+            (folder / name).mkdir()
+        async with tabs(folder / "one") as one, tabs(folder / "other") as other:
+            first, second = await one.open(), await other.open()
+            await come(first, url, "Kyle")
+            await come(second, url, "Sam")
+            await take(first, 1)
+            await second.until(on(1, "Kyle"))
+            await take(second, 2)
+            os.kill(cluster.pids[cluster.leader()], 9)
+            await take(first, 3)
+            for tab in (first, second):
+                await tab.until(f"{on(3, 'Kyle')} && {on(2, 'Sam')}")
+                await tab.until(SETTLED)  # Kyle left a task, so an agent wrote after the leader had died.
+                await tab.until("['Ada', 'Grace'].every((each) => document.body.innerText.includes(each))")
+            if SCREENSHOTS is not None:
+                await asyncio.to_thread((SCREENSHOTS / "board.png").write_bytes, await first.screenshot())
+            await first.go("about:blank")
+            await second.until("!document.body.innerText.includes('Kyle')")
+
+
+def test_people_and_agents_see_the_same(tmp_path: Path) -> None:
+    asyncio.run(_play(tmp_path))

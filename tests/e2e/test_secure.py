@@ -1,0 +1,239 @@
+"""Three nodes and a gateway that speak TLS and ask who it is, while certificates, keys and rules change under load."""
+
+import asyncio
+import contextlib
+import json
+import secrets
+import ssl
+import subprocess
+import sys
+import time
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import httpx
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+
+from durable_streams_client import Client, Tls, tokens
+from durable_streams_client.cli import main as cli
+from durable_streams_client.errors import PermissionDeniedError
+from tests.cluster.auth.factories import AUDIENCE, ISSUER, jwks
+from tests.conformance import runner
+from tests.e2e.three import three
+from tests.support.gateway_process import GatewayServer
+from tests.support.load_balancer import spread
+from tests.support.server_process import LOOPBACK, Server, clean_environment, running, running_server
+
+ISSUERS = f"""
+[[issuer]]
+issuer = "{ISSUER}"
+audience = "{AUDIENCE}"
+algorithms = ["RS256"]
+jwks = "keys.json"
+allow = ["all:log"]
+"""
+CHANGES = 3
+LOAD_S = 2.0
+"""Of load after each change: longer than until files are looked at."""
+PATIENCE_S = 30.0
+
+
+class Office:
+    """The folder of ``durable-streams secure``, and the issuer of a login beside it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder / "secure"
+        assert cli.main(["secure", str(self.folder)]) == 0
+        self.rules = self.folder / "auth.toml"
+        self.rules.write_text(self.rules.read_text() + ISSUERS)
+        self.tls = Tls(str(self.folder / "ca.crt"))
+        self.urls: list[str] = []
+        """Of all who have to know what changes."""
+        self._login: tuple[str, Any] = ("first", rsa.generate_private_key(65537, 2048))
+        (self.folder / "keys.json").write_text(jwks(**dict([self._login])))
+        settings = tomllib.loads((self.folder / "node.toml").read_text())
+        gateway = {name: settings["tls"][name] for name in ("cert", "key")}
+        told = {"auth-file": str(self.rules), "target-ca": str(self.folder / "ca.crt")}
+        lines = [f"{name} = {json.dumps(text)}" for name, text in told.items()]
+        lines += ["[tls]", *(f"{name} = {json.dumps(text)}" for name, text in gateway.items())]
+        (self.folder / "gateway.toml").write_text("\n".join(lines))
+
+    @property
+    def signing_keys(self) -> list[str]:
+        found: list[str] = tomllib.loads(self.rules.read_text())["signing"]["keys"]
+        return found
+
+    def own_token(self) -> str:
+        return tokens.mint(self.signing_keys[0], allow=["all:*"], ttl_s=60)
+
+    def login_token(self) -> str:
+        return self._signed(*self._login)
+
+    def new_certificate(self) -> None:
+        assert cli.main(["secure", str(self.folder), "--renew"]) == 0
+
+    def new_signing_key(self) -> None:
+        """At the end first: until all believe it, nobody may sign with it."""
+        before, new = self.signing_keys, secrets.token_hex(32)
+        text = self.rules.read_text()
+        self._write_rules(text.replace(json.dumps(before), json.dumps([*before, new])))
+        self._until_all_believe(tokens.mint(new, allow=["read:log"]))
+        self._write_rules(text.replace(json.dumps(before), json.dumps([new, *before[:1]])))
+
+    def _write_rules(self, text: str) -> None:
+        """In one step: clients here read the key from this file at any moment."""
+        new = self.rules.with_suffix(".new")
+        new.write_text(text)
+        new.replace(self.rules)
+
+    def new_login_key(self) -> None:
+        """The same, of an issuer."""
+        old, new = self._login, (secrets.token_hex(4), rsa.generate_private_key(65537, 2048))
+        (self.folder / "keys.json").write_text(jwks(**dict([old, new])))
+        self._until_all_believe(self._signed(*new))
+        self._login = new
+
+    def _signed(self, kid: str, key: Any) -> str:
+        claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": "ann", "exp": 1 << 33}
+        return jwt.encode(claims, key, "RS256", {"kid": kid})
+
+    def _until_all_believe(self, token: str) -> None:
+        believes = ssl.create_default_context(cafile=self.tls.ca)
+        end = time.monotonic() + PATIENCE_S
+        for url in self.urls:
+            while httpx.head(f"{url}/v1/stream/log", headers=bearer(token), verify=believes).status_code == 401:
+                assert time.monotonic() < end, f"{url} does not take over what has changed"
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"authorization": f"Bearer {token}", "content-type": "text/plain"}
+
+
+class Load:
+    """Appends and reads of four kinds of client; whatever fails ends the test."""
+
+    def __init__(self, office: Office, targets: list[str], urls: list[str]) -> None:
+        self._office, self._targets, self._urls = office, targets, urls
+        self._over = False
+        self.done = 0
+
+    async def run(self, change: Callable[[], None]) -> None:
+        owner = Client(self._targets, token=self._office.own_token, tls=self._office.tls)
+        async with owner, asyncio.TaskGroup() as all_of_them:
+            await owner.stream("log", content_type="text/plain").create()
+            for token in (self._office.own_token, self._office.login_token):
+                all_of_them.create_task(self._by_grpc(token))
+                for url in self._urls:
+                    all_of_them.create_task(self._by_http(url, token))
+            for _ in range(CHANGES):
+                await asyncio.to_thread(change)
+                await asyncio.sleep(LOAD_S)
+            self._over = True
+        assert self.done > 100
+
+    async def _by_grpc(self, token: Callable[[], str]) -> None:
+        async with Client(self._targets, token=token, tls=self._office.tls) as client:
+            stream = client.stream("log", content_type="text/plain")
+            while not self._over:
+                await stream.append(b"x")
+                await stream.read("now")
+                self.done += 1
+
+    async def _by_http(self, url: str, token: Callable[[], str]) -> None:
+        """A new connection each time, and each request only once."""
+        believes = ssl.create_default_context(cafile=self._office.tls.ca)
+        while not self._over:
+            async with httpx.AsyncClient(verify=believes, timeout=30) as client:
+                answer = await client.post(f"{url}/v1/stream/log", content=b"x", headers=bearer(token()))
+                assert answer.status_code == 204, answer.text
+                self.done += 1
+
+
+@pytest.fixture(scope="module")
+def place(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    folder = tmp_path_factory.mktemp("secure")
+    office = Office(folder)
+    with three(folder, more=["--config", str(office.folder / "node.toml")]) as servers:
+        targets = [f"localhost:{each.ports['grpc']}" for each in servers.values()]
+        told = ["--config", str(office.folder / "gateway.toml")]
+        with running(GatewayServer(folder / "gateway", targets, told)) as gateway:
+            office.urls = urls_of(gateway, *servers.values())
+            yield office, servers, gateway, targets
+
+
+def urls_of(*servers: Server) -> list[str]:
+    return [f"https://{LOOPBACK}:{each.ports['http']}" for each in servers]
+
+
+@pytest.mark.parametrize("change", ["new_certificate", "new_signing_key", "new_login_key"])
+def test_what_is_replaced_under_load_fails_no_request(place: Any, change: str) -> None:
+    office, servers, gateway, targets = place
+    load = Load(office, targets, urls_of(servers["n1"], gateway))
+    asyncio.run(load.run(getattr(office, change)))
+
+
+def test_a_changed_rule_holds_at_every_node_and_gateway(place: Any) -> None:
+    office, _, _, targets = place
+    before = office.rules.read_text()
+
+    async def refused(target: str) -> None:
+        """Also a plain append, sent once, is either done or refused, and never of unknown outcome."""
+        async with Client(target, token=office.login_token, tls=office.tls) as client:
+            stream = client.stream("log", content_type="text/plain")
+            await stream.append(b"x")
+            allowed.release()
+            await changed.wait()
+            async with asyncio.timeout(PATIENCE_S):
+                with contextlib.suppress(PermissionDeniedError):
+                    while True:
+                        await stream.append(b"x")
+
+    async def main() -> None:
+        everywhere = [*targets, *office.urls]
+        async with asyncio.TaskGroup() as all_of_them:
+            for each in everywhere:
+                all_of_them.create_task(refused(each))
+            for _ in everywhere:
+                await allowed.acquire()
+            office.rules.write_text(before.replace('"all:log"', '"read:log"'))
+            changed.set()
+
+    changed, allowed = asyncio.Event(), asyncio.Semaphore(0)
+    try:
+        asyncio.run(main())
+    finally:
+        office.rules.write_text(before)
+
+
+def test_the_command(place: Any) -> None:
+    office, _, _, targets = place
+    told = {
+        "DURABLE_STREAMS_TARGET": ",".join(targets),
+        "DURABLE_STREAMS_CA": office.tls.ca,
+        "DURABLE_STREAMS_TOKEN": tokens.mint(office.signing_keys[0], allow=["all:*", "admin"]),
+    }
+
+    def run(*words: str) -> str:
+        command = [sys.executable, "-m", "durable_streams_client.cli", *words]
+        return subprocess.run(
+            command, env=clean_environment() | told, capture_output=True, text=True, check=True
+        ).stdout
+
+    assert "3 of 3 members answer" in run("admin", "status")
+    run("append", "typed", "--create", "hello")
+    assert run("read", "typed") == "hello"
+    assert "n1" in run("admin", "transfer", "n1")
+
+
+def test_the_official_suite_with_a_token_that_allows_all(tmp_path: Path) -> None:
+    office = Office(tmp_path)
+    token = tokens.mint(office.signing_keys[0], allow=["all:*"])
+    guarded = running_server("--auth-file", str(office.rules), **runner.SETTINGS)
+    with guarded as server, spread([server.url], f"authorization: Bearer {token}") as proxy:
+        outcome = runner.run(proxy.url)
+    print(outcome)
+    assert outcome.green, outcome.problems

@@ -1,0 +1,159 @@
+"""Durable State: browsers' library and ours make the same of the same events, while leaders die and history goes.
+
+``STATE_EVENTS=100000`` is how many events there are; fewer are enough to see that nothing is amiss.
+"""
+
+import asyncio
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from durable_streams_client import Client, Producer, ProducerLimits
+from durable_streams_client.state import Collection, Message, StateSchema, StreamDB
+from durable_streams_client.state.events import change
+from tests.e2e.test_sdk import killed
+from tests.e2e.three import NAMES, three
+from tests.support import npm
+from tests.support.gateway_process import GatewayServer
+from tests.support.server_process import LOOPBACK, Server
+
+EVENTS = int(os.environ.get("STATE_EVENTS", "20000"))
+SEED = int(os.environ.get("STATE_SEED", "1"))
+KEYS = 300
+LAST = "the-last"
+POLICY = """
+[prefixes."room"]
+compact-state = "50KiB"
+only-events = "on"
+"""
+EARLY = """
+import sys
+from durable_streams_client.cli import main
+from durable_streams_cluster.runtime import compaction
+
+assert compaction.SETTLED_MS > 1000
+compaction.SETTLED_MS = 1000
+sys.exit(main())
+"""
+HERE = Path(__file__).parent
+
+
+class Room(StateSchema):
+    users = Collection[Any]("user", key="id")
+    notes = Collection[Any]("note", key="id")
+
+
+def events(random: Random, count: int) -> Iterator[Message]:
+    """Of all kinds, and of a type that nobody knows. No ``reset``: with one, the official library gives up."""
+    for _ in range(count):
+        if random.random() < 0.01:
+            yield {"headers": {"control": random.choice(("snapshot-start", "snapshot-end"))}}
+            continue
+        operation = random.choice(("insert", "update", "upsert", "delete"))
+        value = {name: random.randrange(1000) for name in "abcd" if random.random() < 0.5}
+        type_ = random.choice(("user", "user", "note", "other"))
+        yield change(operation, type_, str(random.randrange(KEYS)), value)
+
+
+class Early(Server):
+    """It compacts what is a second old, not a minute."""
+
+    def command(self) -> list[str]:
+        python, _, _, *rest = super().command()
+        return [python, "-c", EARLY, *rest]
+
+
+class Browser:
+    """A process that has the official library."""
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self._process = process
+
+    @classmethod
+    async def begin(cls, url: str) -> "Browser":
+        """It is live when this returns."""
+        script = npm.packages() / "follow_state.mjs"
+        await asyncio.to_thread(shutil.copy, HERE / script.name, script)
+        command = [*npm.commands()[0], str(script), url, LAST]
+        process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, limit=1 << 24)
+        made = cls(process)
+        assert await made.line() == "ready"
+        return made
+
+    async def line(self) -> str:
+        assert self._process.stdout is not None
+        return (await self._process.stdout.readline()).decode().rstrip("\n")
+
+    async def rows(self) -> dict[str, Any]:
+        """Once it has all."""
+        said = await self.line()
+        assert said, f"it gave up: {await self._process.wait()}"
+        found: dict[str, Any] = json.loads(said)
+        await self._process.wait()
+        return found
+
+
+async def write(producer: Producer, random: Random, count: int) -> None:
+    for number, event in enumerate(events(random, count)):
+        await producer.append(event)
+        if number % 50 == 0:
+            await asyncio.sleep(0)
+    await producer.flush()
+
+
+def test_all_who_look_see_the_same(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    async def play(base: str, servers: Any) -> dict[str, Any]:
+        targets = [f"{LOOPBACK}:{each.ports['grpc']}" for each in servers.values()]
+        url, random = f"{base}/v1/stream/room", Random(SEED)
+        async with Client(targets) as writer, Client(targets[::-1]) as reader:
+            stream = writer.stream("room", content_type="application/json")
+            await stream.create()
+            live = await Browser.begin(url)
+            async with (
+                StreamDB(reader.stream("room"), Room) as db,
+                stream.producer(limits=ProducerLimits(batch_records=100)) as producer,
+            ):
+                for _ in range(2):
+                    await write(producer, random, EVENTS // 3)
+                    writing = asyncio.create_task(write(producer, random, EVENTS // 6))
+                    await asyncio.to_thread(killed, servers)
+                    await writing
+                await producer.append(change("delete", "user", "nobody", headers={"txid": LAST}))
+                await producer.flush()
+                await db.seen(LAST, timeout_s=60)
+                ours = {"user": dict(db[Room.users]), "note": dict(db[Room.notes])}
+            for _ in range(300):
+                if (await stream.read()).compacted_bytes:
+                    break
+                await asyncio.sleep(0.1)
+            else:
+                pytest.fail("nothing was left out")
+            async with StreamDB(reader.stream("room"), Room) as late:
+                assert {"user": dict(late[Room.users]), "note": dict(late[Room.notes])} == ours
+            theirs = await live.rows()
+            later = await (await Browser.begin(url)).rows()
+        assert theirs.pop("batches") > 10
+        assert later.pop("batches") >= 1
+        assert theirs == later == ours
+        return ours
+
+    (tmp_path / "config.toml").write_text(POLICY)
+    nodes, more = {name: Early(tmp_path / name) for name in NAMES}, ("--config", str(tmp_path / "config.toml"))
+    with three(tmp_path, nodes, more) as servers:
+        # The official client gives up for good when an answer is cut off in its middle, as by a node that is killed.
+        gateway = GatewayServer(tmp_path / "gateway", [f"{LOOPBACK}:{each.ports['grpc']}" for each in servers.values()])
+        gateway.start()
+        try:
+            rows = asyncio.run(play(gateway.url, servers))
+        finally:
+            gateway.stop()
+    assert all(len(each) > KEYS // 2 for each in rows.values())
+    with capsys.disabled():
+        count = sum(map(len, rows.values()))
+        print(f"\nseed {SEED}: {EVENTS} events, two leaders killed: {count} rows, the same for all")

@@ -1,0 +1,193 @@
+"""The leader is killed at each step of a webhook's life: all that was appended is worked on, and what is done stays so.
+
+``WAKES_KILLS=100`` kills so many; one at each step is enough to see that nothing is amiss.
+"""
+
+import asyncio
+import os
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from durable_streams_client import Client
+from durable_streams_client.errors import WorkLostError
+from durable_streams_client.subscriptions.webhooks import Wake, WebhookReceiver
+from tests.e2e.three import NAMES, readiness, start, three
+from tests.support.fake_webhook import Hooks, Told, hooks, response
+from tests.support.server_process import LOOPBACK, Server, until
+
+LEASE_S = 3.0
+DONE_S = 60.0
+
+
+class Life:
+    """A cluster, and a webhook that answers once as a step says, and well from then on."""
+
+    def __init__(self, servers: dict[str, Server], there: Hooks, client: Client, receiver: WebhookReceiver) -> None:
+        self.servers, self.there, self.client, self.receiver = servers, there, client, receiver
+        self.subscription = client.subscription("jobs")
+        self.seen = set[int]()
+        self.floor = "-1"
+        """The stream is done up to there, for certain."""
+        self.wakes = Counter[str]()
+        self.leader: Server
+        self.first: Callable[[Wake], Awaitable[bytes]] | None = None
+        there.answer = self.answer
+
+    def find_leader(self) -> None:
+        """So that there is no time to lose when it is to die."""
+        leading = list[Server]()
+        until(lambda: bool(leading.extend(self._leading()) or leading), "nobody leads")
+        self.leader = leading[0]
+
+    def _leading(self) -> list[Server]:
+        return [each for each in self.servers.values() if "leader in term" in readiness(each)]
+
+    def kill_leader(self) -> None:
+        self.leader.kill()
+
+    async def answer(self, told: Told) -> bytes:
+        wake = await self.receiver.wake(told.headers, told.body)
+        (stream,) = told.json()["streams"]
+        if not self.wakes[wake.wake_id]:
+            assert stream["acked_offset"] >= self.floor, "what was done is told again"
+        self.wakes[wake.wake_id] += 1
+        first, self.first = self.first, None
+        if first is not None:
+            return await first(wake)
+        await self.work(wake)
+        return response()
+
+    async def work(self, wake: Wake) -> dict[str, str]:
+        """Do what there is to do; up to where."""
+        claim = wake.claim(self.client, LEASE_S)
+        found = {}
+        for each in claim.streams:
+            page = await self.client.stream(each.path).read(each.offset)
+            self.seen |= set(page.json())
+            found[each.path] = page.next_offset
+        return found
+
+    async def done(self, number: int) -> None:
+        """All is worked on, and every node that lives says so."""
+        async with asyncio.timeout(DONE_S):
+            while True:
+                (stream,) = (await self.subscription.read()).streams
+                tail = (await self.client.stream("jobs/1").head()).offset
+                if stream.offset == tail and number in self.seen:
+                    self.floor = tail
+                    return
+                await asyncio.sleep(0.05)
+
+
+# ------------------------------------------------------------------------------------------------------------ the steps
+
+
+async def before_it_is_told(life: Life) -> None:
+    life.kill_leader()
+
+
+async def as_it_is_told(life: Life) -> None:
+    async def first(_: Wake) -> bytes:
+        life.kill_leader()
+        return b""
+
+    life.first = first
+
+
+async def as_it_answers(life: Life) -> None:
+    async def first(wake: Wake) -> bytes:
+        await life.work(wake)
+        asyncio.get_running_loop().call_soon(life.kill_leader)
+        return response()
+
+    life.first = first
+
+
+async def before_it_is_told_again(life: Life) -> None:
+    async def first(_: Wake) -> bytes:
+        asyncio.get_running_loop().call_later(0.3, life.kill_leader)
+        return response(503, b"")
+
+    life.first = first
+
+
+async def while_it_works(life: Life) -> None:
+    async def later(wake: Wake) -> None:
+        claim = wake.claim(life.client, LEASE_S)
+        await claim.ack({})
+        life.kill_leader()
+        done = await life.work(wake)
+        await said(claim.ack(done, done=True))
+
+    life.first = lambda wake: accepted(later(wake))
+
+
+async def as_it_says_that_it_is_done(life: Life) -> None:
+    async def later(wake: Wake) -> None:
+        saying = asyncio.ensure_future(said(wake.claim(life.client, LEASE_S).ack(await life.work(wake), done=True)))
+        life.kill_leader()
+        await saying
+
+    life.first = lambda wake: accepted(later(wake))
+
+
+async def accepted(later: Awaitable[None]) -> bytes:
+    running.add(asyncio.ensure_future(later))
+    return response(202, b"")
+
+
+async def said(ack: Awaitable[Any]) -> None:
+    """Who was fenced does it once more."""
+    try:
+        await ack
+    except WorkLostError:
+        lost.append(1)
+
+
+running, lost = set[asyncio.Future[None]](), list[int]()
+STEPS = (
+    before_it_is_told,
+    as_it_is_told,
+    as_it_answers,
+    before_it_is_told_again,
+    while_it_works,
+    as_it_says_that_it_is_done,
+)
+KILLS = int(os.environ.get("WAKES_KILLS", str(len(STEPS))))
+
+
+def test_nothing_is_lost_and_nothing_done_comes_back(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    special = {name: Server(tmp_path / name, webhooks_allow="http://127.0.0.1:*") for name in NAMES}
+
+    async def play(servers: dict[str, Server]) -> Life:
+        targets = [f"{LOOPBACK}:{server.ports['grpc']}" for server in servers.values()]
+        async with hooks() as there, Client(targets, timeout_s=60) as client:
+            await client.subscription("jobs").create("jobs/*", webhook=there.url, lease_s=LEASE_S)
+            life = Life(servers, there, client, WebhookReceiver(client, "jobs"))
+            stream = client.stream("jobs/1", content_type="application/json")
+            await stream.create()
+            for number in range(KILLS):
+                step = STEPS[number % len(STEPS)]
+                await asyncio.to_thread(life.find_leader)
+                if step is not before_it_is_told:
+                    await step(life)
+                await stream.producer(f"p{number}").append(number)
+                if step is before_it_is_told:
+                    await step(life)
+                await life.done(number)
+                assert life.leader.process is not None
+                assert not life.leader.process.running, step.__name__
+                await asyncio.to_thread(start, life.leader)
+            await asyncio.gather(*running)
+            assert life.seen == set(range(KILLS))
+            return life
+
+    with three(tmp_path, special) as servers:
+        life = asyncio.run(play(servers))
+    with capsys.disabled():
+        told, wakes = sum(life.wakes.values()), len(life.wakes)
+        print(f"\n{KILLS} leaders killed: {wakes} wakes, told {told} times, {len(lost)} fenced; nothing lost")

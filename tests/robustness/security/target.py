@@ -1,0 +1,115 @@
+"""The node that is attacked: real, on loopback, as ``durable-streams secure`` makes it, with an issuer beside it."""
+
+import contextlib
+import http.client
+import json
+import socket
+import ssl
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from durable_streams_client import tokens
+from durable_streams_client.cli import main
+from tests.cluster.auth.factories import AUDIENCE, ISSUER, RSA, jwks
+from tests.support.server_process import LOOPBACK, Server, running
+
+SECRET = "private/1"
+"""A stream that attackers want to read, change, or know of."""
+CONTENT = b"nobody's business"
+POLICY = f"""
+[[token]]
+name = "fixed"
+sha256 = "HASH"
+allow = ["read:fixed"]
+
+[[issuer]]
+issuer = "{ISSUER}"
+audience = "{AUDIENCE}"
+algorithms = ["RS256"]
+jwks = "keys.json"
+allow = ["all:users/{{sub}}/"]
+"""
+
+
+class Target:
+    """What attackers know of it, and what the operator does."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder / "secure"
+        assert main.main(["secure", str(self.folder)]) == 0
+        (self.folder / "keys.json").write_text(jwks(rsa=RSA))
+        self.policy = self.folder / "auth.toml"
+        text = self.policy.read_text()
+        self.key = text.split('keys = ["')[1].split('"')[0]
+        self.policy.write_text(text + POLICY.replace("HASH", 64 * "0"))
+        self.server = Server(folder / "node", ["--config", str(self.folder / "node.toml")])
+        self.believes = ssl.create_default_context(cafile=self.folder / "ca.crt")
+        self.shown: list[str] = []
+        """Tokens that were sent."""
+
+    def mint(self, **allowed: Any) -> str:
+        token = tokens.mint(self.key, **allowed)
+        self.shown.append(token)
+        return token
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator["Target"]:
+        with running(self.server):
+            owner = self.mint(allow=["all:*"])
+            self.ask("PUT", f"/v1/stream/{SECRET}", owner, CONTENT)
+            yield self
+
+    def ask(self, method: str, target: str, token: str | None = None, body: bytes = b"", **headers: str) -> str:
+        """One request; its answer in a line."""
+        given = {"content-type": "text/plain", **{name.replace("_", "-"): value for name, value in headers.items()}}
+        if token is not None:
+            given["authorization"] = f"Bearer {token}"
+        connection = http.client.HTTPSConnection(LOOPBACK, self.server.ports["http"], context=self.believes, timeout=60)
+        try:
+            connection.request(method, target, body or None, given)
+            response = connection.getresponse()
+            return said(response.status, response.read())
+        except (ConnectionError, http.client.HTTPException, ssl.SSLError) as error:
+            return f"cut off ({type(error).__name__})"
+        finally:
+            connection.close()
+
+    @contextlib.contextmanager
+    def connected(self, listener: str, context: ssl.SSLContext | None = None) -> Iterator[socket.socket]:
+        plain = socket.create_connection((LOOPBACK, self.server.ports[listener]), timeout=30)
+        with contextlib.closing(
+            plain if context is None else context.wrap_socket(plain, server_hostname="localhost")
+        ) as it:
+            yield it
+
+    def unharmed(self) -> list[str]:
+        """What is not as it was."""
+        owner = self.mint(allow=["all:*"])
+        found = self.ask("GET", f"/v1/stream/{SECRET}", owner)
+        listed = self.ask("GET", "/v1/stream/", owner)
+        log = (self.server.folder / "stderr.log").read_text()
+        wrong = [] if found == f"200: {CONTENT.decode()}" else [f"the stream is another: {found}"]
+        wrong += [] if listed.count('"path"') == 1 else [f"streams were made: {listed}"]
+        wrong += [f"a token is in the log: {each}" for each in (*self.shown, self.key) if each in log]
+        wrong += [f"a line that is none: {each}" for each in log.splitlines() if not each.startswith("20")]
+        return wrong
+
+
+def said(status: int, body: bytes) -> str:
+    """An answer in a line."""
+    try:
+        error = json.loads(body)["error"]
+    except (ValueError, LookupError, TypeError):
+        text = body.decode(errors="replace").strip()
+        return f"{status}: {text}" if text else str(status)
+    return f"{status} {error['code']}: {error['message']}"
+
+
+def patiently(answer: Any, wanted: str, limit_s: float = 5.0) -> str:
+    """Ask until that is the answer, for as long as a change of the policy may take."""
+    end = time.monotonic() + limit_s
+    while (found := answer()) != wanted and time.monotonic() < end:
+        time.sleep(0.1)
+    return str(found)

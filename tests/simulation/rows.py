@@ -1,0 +1,106 @@
+"""A stream of change events that is compacted meanwhile: whoever reads it, from anywhere, comes to the same rows."""
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from durable_streams_cluster.api.interface import From, OffsetGone, Page
+from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.streams.commands import Append, Create, Producer
+from durable_streams_cluster.streams.offsets import START, Offset
+from durable_streams_cluster.streams.outcomes import Appended, Created
+from tests.simulation.bounds import ROWS
+from tests.simulation.clients import BrokenConnection, Client, What
+
+JSON = "application/json"
+Rows = dict[str, dict[str, int]]
+
+
+class Scribe(Client):
+    """Writes it, alone, and reads it: it knows the rows behind each of its appends."""
+
+    async def run(self) -> None:
+        self.rows: Rows = {}
+        self.after: dict[Offset, Rows] = {START: {}}
+        self.read_up_to: list[tuple[str, Offset, Rows]] = []
+        """Where somebody stood, what he had come to, and from where he began."""
+        create = Create(ROWS, JSON, None, None, False, b"", None, owner="r")
+        assert isinstance(await self.until_done(lambda streams: streams.create(create)), Created)
+        number = 0
+        while not self.world.resting:
+            await asyncio.sleep(self.random.expovariate(8) * self.world.ahead())
+            await self.world.goes_on.wait()
+            if self.random.random() < 0.2:
+                await self._read(self.random.choice(list(self.after)))
+            else:
+                await self._write(number)
+                number += 1
+
+    async def _write(self, number: int) -> None:
+        events = [self._event() for _ in range(self.random.choice((1, 1, 3)))]
+        body = ",".join(map(json.dumps, events)).encode()
+        command = Append(ROWS, JSON, body, False, None, Producer("scribe", 0, number))
+        outcome = await self.until_done(lambda streams: streams.append(command))
+        assert isinstance(outcome, Appended), outcome
+        self.rows = folded(self.rows, events)
+        self.after[outcome.next_offset] = self.rows
+
+    def _event(self) -> dict[str, Any]:
+        operation = self.random.choice(("insert", "update", "upsert", "delete"))
+        value = {name: self.random.randrange(100) for name in "abc" if self.random.random() < 0.6}
+        key = str(self.random.randrange(6))
+        return {"type": "row", "key": key, "value": value, "headers": {"operation": operation}}
+
+    async def _read(self, at: Offset) -> None:
+        """On from where somebody stood once, who knew the rows there."""
+        place, rows = await self._on_from(at, self.until_done)
+        self.read_up_to.append((str(at), place, rows))
+
+    async def _on_from(self, at: Offset, ask: Callable[[What], Awaitable[Any]]) -> tuple[Offset, Rows]:
+        """Where he comes to, and with which rows; who is told that he cannot begins anew."""
+        rows = self.after[at]
+        while True:
+            place = at if at != START else From.START
+            page = await ask(lambda streams: streams.read(ROWS, place, 300))  # noqa: B023
+            if isinstance(page, OffsetGone) and at != START:
+                self.world.marks["rows read anew"] += 1
+                rows, at = {}, START
+                continue
+            assert isinstance(page, Page), page
+            rows, at = folded(rows, json.loads(page.content)), page.next
+            if page.up_to_date:
+                return at, rows
+
+    async def finish(self) -> None:
+        """All is well, and nobody writes: every node shows the same, and whoever read before was right."""
+        for node in self.world.nodes:
+            try:
+                at, rows = await self._on_from(START, partial(self.once, None, life=node.serving))  # type: ignore[arg-type]
+            except (BrokenConnection, ConnectionRefusedError, ClusterError) as error:
+                self.world.wrong.append(f"{node.name} does not show rows though all is well: {error!r}")
+                return
+            if rows != self.rows:
+                self.world.wrong.append(f"{node.name} shows rows {rows} at {at}, and not {self.rows}")
+        for began, at, rows in self.read_up_to:
+            if rows != self.after[at]:
+                self.world.wrong.append(f"who read from {began} to {at} has {rows}, and not {self.after[at]}")
+        assert all(node.life.streams.compaction.puzzled == 0 for node in self.world.nodes if node.life is not None)
+        leader = self.world.leader
+        if leader is not None and leader.life is not None:
+            found = leader.life.streams.lifetimes.here(ROWS)
+            assert isinstance(found, tuple)
+            self.world.marks["rows compacted"] += found[1].base is not None
+            self.world.marks["deletions forgotten"] += found[1].head > 0
+
+
+def folded(rows: Rows, events: list[dict[str, Any]]) -> Rows:
+    """The rows after these events."""
+    rows = dict(rows)
+    for event in events:
+        if event["headers"]["operation"] == "delete":
+            rows.pop(event["key"], None)
+        else:
+            rows[event["key"]] = rows.get(event["key"], {}) | event["value"]
+    return rows

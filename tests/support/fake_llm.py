@@ -1,0 +1,96 @@
+"""A model as a server that nobody pays: it says tokens as server-sent events, as fast as it is told."""
+
+import asyncio
+import contextlib
+import json
+from collections.abc import AsyncIterator, Mapping
+
+from tests.support.server_process import LOOPBACK
+
+END = b"data: [DONE]\n\n"
+
+
+def event(number: int) -> bytes:
+    """A token as OpenAI's servers say it."""
+    chunk = {
+        "id": "chatcmpl-1",
+        "object": "chat.completion.chunk",
+        "created": 1,
+        "model": "scripted",
+        "choices": [{"index": 0, "delta": {"content": f"t{number} "}, "finish_reason": None}],
+    }
+    return f"data: {json.dumps(chunk)}\n\n".encode()
+
+
+def answer(tokens: int) -> bytes:
+    """All that it says to ``/TOKENS/...``."""
+    return b"".join(event(number) for number in range(tokens)) + END
+
+
+class Model:
+    """Answers ``POST /TOKENS/...`` with so many tokens, ``pause_s`` apart; ``/TOKENS/broken`` without its end."""
+
+    def __init__(self) -> None:
+        self.url = ""
+        self.pause_s = 0.02
+        self.asked = 0
+        self.headers: Mapping[bytes, bytes] = {}
+        """Of the last request."""
+        self.serving: set[asyncio.Task[None]] = set()
+        self.cut_off = asyncio.Event()
+        """Somebody did not take an answer to its end."""
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """One connection."""
+        task = asyncio.current_task()
+        assert task is not None
+        self.serving.add(task)
+        try:
+            await self._answer(reader, writer)
+        finally:
+            self.serving.discard(task)
+            writer.close()
+
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(EOFError, OSError):
+            while head := await reader.readuntil(b"\r\n\r\n"):
+                first, *lines = head.split(b"\r\n")
+                fields = (line.partition(b":") for line in lines)
+                self.headers = {name.lower(): value.strip() for name, _, value in fields}
+                await reader.readexactly(int(self.headers.get(b"content-length", b"0")))
+                self.asked += 1
+                _, tokens, *rest = first.split(b" ")[1].split(b"/")
+                if not tokens.isdigit():
+                    writer.write(b"HTTP/1.1 404 Not Found\r\ncontent-length: 13\r\n\r\nno such model")
+                    continue
+                await self._say(int(tokens), reader, writer)
+                if rest == [b"broken"]:
+                    break
+                writer.write(b"0\r\n\r\n")
+
+    async def _say(self, tokens: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        kind = b"content-type: text/event-stream\r\ntransfer-encoding: chunked"
+        writer.write(b"HTTP/1.1 200 OK\r\n%b\r\n\r\n" % kind)
+        for piece in (*map(event, range(tokens)), END):
+            if reader.at_eof():
+                self.cut_off.set()
+                raise EOFError
+            writer.write(b"%x\r\n%b\r\n" % (len(piece), piece))
+            await writer.drain()
+            await asyncio.sleep(self.pause_s)
+
+
+@contextlib.asynccontextmanager
+async def model() -> AsyncIterator[Model]:
+    """One that listens on loopback, until the end of the block."""
+    made = Model()
+    listener = await asyncio.start_server(made.serve, LOOPBACK, 0)
+    made.url = f"http://{LOOPBACK}:{listener.sockets[0].getsockname()[1]}"
+    try:
+        yield made
+    finally:
+        listener.close()
+        serving = tuple(made.serving)
+        for task in serving:
+            task.cancel()
+        await asyncio.gather(*serving, return_exceptions=True)
