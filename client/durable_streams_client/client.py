@@ -8,12 +8,11 @@ from types import TracebackType
 from typing import Self
 
 from durable_streams_client._internal import encoding
-from durable_streams_client.cli.argtypes import DEFAULT_TARGET
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.subscription import Subscription, SubscriptionInfo, info_of
 from durable_streams_client.subscriptions.worker import Worker
-from durable_streams_client.transport.base import Transport
+from durable_streams_client.transport.base import DEFAULT_TARGET, Transport
 from durable_streams_client.transport.control import answer
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.tls import Tls

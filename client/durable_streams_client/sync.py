@@ -24,13 +24,13 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from durable_streams_client import client
-from durable_streams_client.cli.argtypes import DEFAULT_TARGET
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
 from durable_streams_client.streams import consumer, producer, stream
 from durable_streams_client.streams.producer import ProducerLimits
 from durable_streams_client.subscriptions import subscription, worker
 from durable_streams_client.subscriptions.subscription import SubscriptionInfo
 from durable_streams_client.subscriptions.worker import Work
+from durable_streams_client.transport.base import DEFAULT_TARGET
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (

@@ -18,6 +18,7 @@ from durable_streams_client.cli import argtypes as arguments
 from durable_streams_client.cli import backup
 from durable_streams_client.cli import common as identity
 from durable_streams_client.cli import output as text
+from durable_streams_client.transport.base import DEFAULT_TARGET
 from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest, Member
 
 
@@ -258,7 +259,7 @@ def _parse(argv: Sequence[str], environ: Mapping[str, str]) -> argparse.Namespac
         return options
     if options.target is None:
         try:
-            options.target = arguments.targets(environ.get(arguments.TARGET_ENV) or arguments.DEFAULT_TARGET)
+            options.target = arguments.targets(environ.get(arguments.TARGET_ENV) or DEFAULT_TARGET)
         except argparse.ArgumentTypeError as error:
             parser.error(f"environment {arguments.TARGET_ENV}: {error}")
     try:
@@ -273,7 +274,7 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
         "--target",
         metavar="HOST:GRPC,...",
         type=arguments.targets,
-        help=f"nodes to ask, one after the other (default DURABLE_STREAMS_TARGET, else {arguments.DEFAULT_TARGET})",
+        help=f"nodes to ask, one after the other (default DURABLE_STREAMS_TARGET, else {DEFAULT_TARGET})",
     )
     identity.add_identity(parser)
     parser.add_argument("-o", "--output", choices=("table", "json"), default="table", help="(default table)")

@@ -7,7 +7,6 @@ from datetime import datetime
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
-DEFAULT_TARGET = "127.0.0.1:4438"
 TARGET_ENV = "DURABLE_STREAMS_TARGET"
 TOKEN_ENV = "DURABLE_STREAMS_TOKEN"  # noqa: S105  # a name
 CA_ENV = "DURABLE_STREAMS_CA"

@@ -21,6 +21,7 @@ from durable_streams_client.cli import argtypes as arguments
 from durable_streams_client.cli.argtypes import AUTH_FILE_ENV, CA_ENV, TOKEN_ENV, is_here
 from durable_streams_client.cli.output import printable
 from durable_streams_client.client import Client
+from durable_streams_client.transport.base import DEFAULT_TARGET
 from durable_streams_client.transport.tls import Tls
 
 SYSTEM = "system"
@@ -87,7 +88,7 @@ def add_common(parser: argparse.ArgumentParser) -> None:
         "--target",
         metavar="HOST:GRPC,...|URL",
         type=arguments.cluster,
-        help=f"the cluster (default {arguments.TARGET_ENV}, else {arguments.DEFAULT_TARGET})",
+        help=f"the cluster (default {arguments.TARGET_ENV}, else {DEFAULT_TARGET})",
     )
     add_identity(parser)
     parser.add_argument(
@@ -103,7 +104,7 @@ def take_environment(parser: argparse.ArgumentParser, options: argparse.Namespac
     """What was not given on the command line."""
     if options.target is None:
         try:
-            options.target = arguments.cluster(environ.get(arguments.TARGET_ENV) or arguments.DEFAULT_TARGET)
+            options.target = arguments.cluster(environ.get(arguments.TARGET_ENV) or DEFAULT_TARGET)
         except argparse.ArgumentTypeError as error:
             parser.error(f"environment {arguments.TARGET_ENV}: {error}")
     try:

@@ -17,6 +17,9 @@ from durable_streams_client.types import (
     Page,
 )
 
+DEFAULT_TARGET = "127.0.0.1:4438"
+"""The gRPC address of a local node with default settings."""
+
 
 class Transport(Protocol):
     """One cluster.
