@@ -79,12 +79,6 @@ def wals(path: Path) -> list[Path]:
     return sorted((path / "db").glob("*.log"))
 
 
-def used(path: Path) -> int:
-    """Bytes of a file; of a WAL without the zeros behind its records, where damage would show nothing."""
-    content = path.read_bytes()
-    return len((content.rstrip(b"\0") or content) if path.suffix == ".log" else content)
-
-
 def wal_size(kv: RocksKv) -> int:
     return kv.properties()["wal_bytes"]
 
@@ -164,7 +158,7 @@ def synced_and_recorded(kv: RocksKv, clock: Hand, count: int) -> None:
 def headers(path: Path) -> list[int]:
     """Where the records of a WAL or MANIFEST begin."""
     content, found, at = path.read_bytes(), [], 0
-    while at + 7 <= len(content) and any(content[at : at + 7]):
+    while at + 7 <= len(content):
         found.append(at)
         at += 7 + int.from_bytes(content[at + 4 : at + 6], "little")
         left = -at % 32768

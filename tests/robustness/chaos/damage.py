@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from tests.cluster.storage.crashes import used
 from tests.robustness.chaos import members
 from tests.robustness.chaos.cluster import Node
 from tests.robustness.chaos.processes import BETWEEN
@@ -96,7 +95,7 @@ def harm(place: Path, kind: str, chance: random.Random, *, cut: bool) -> str:
     assert files, f"no file in {place} is {kind}"
     path = chance.choice(files)
     content = bytearray(path.read_bytes())
-    at = chance.randrange(used(path))
+    at = chance.randrange(len(content))
     if cut:
         path.write_bytes(content[:at])
         return f"{kind}: {path.name} cut at {at} of {len(content)}"

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from tests.cluster.storage.crashes import used
 from tests.robustness.crash.wire import BrokenError
 from tests.robustness.disk_faults.life import NEVER, ContradictionError, FaultServer, Life, mentions
 from tests.robustness.power_loss.journal import Model, Snapshot, settle
@@ -83,12 +82,11 @@ def unsynced(folder: Path, seed: str, damage: Damage) -> str:
         life.load(life.chance.randint(20, 400), server.kill)
         server.shim.clear()
         wal, synced = _newest_wal(server, before)
-        size, content = wal.stat().st_size, bytearray(wal.read_bytes()[: used(wal)])
-        unsynced_bytes = max(0, len(content) - synced)
+        content = bytearray(wal.read_bytes())
+        unsynced_bytes = len(content) - synced
         if unsynced_bytes:
             damage(content, synced, life.chance)
-            keeps_zeros = size > used(wal) and life.chance.random() < 0.5
-            wal.write_bytes(content.ljust(size, b"\0") if keeps_zeros else content)
+            wal.write_bytes(content)
         _forget_journal(server)
         life.begin()
         life.go_on()
@@ -105,8 +103,7 @@ def _newest_wal(server: FaultServer, before: Snapshot) -> tuple[Path, int]:
     model = Model(before, shim.journal, shim.root, shim.graveyard)
     wal = max((server.data / "db").glob("*.log"), key=lambda each: int(each.stem))
     file = model.files[wal.stat().st_ino]
-    records = [change for change in file.changes if change.synced and any(change.new)]  # Not ``storage.zeros``.
-    return wal, max((change.offset + change.result for change in records), default=0)
+    return wal, max((change.after for change in file.changes if change.synced), default=0)
 
 
 def _forget_journal(server: FaultServer) -> None:
@@ -137,7 +134,7 @@ def older_wal(folder: Path, seed: str) -> str:
         server.shim.clear()
         wal = life.chance.choice(_live(server)[:-1])
         with wal.open("r+b") as file:
-            file.truncate(life.chance.randrange(used(wal)))
+            file.truncate(life.chance.randrange(wal.stat().st_size))
         return _refused_or_intact(life, wal.name)
     finally:
         life.end()
@@ -165,7 +162,7 @@ def flipped(folder: Path, seed: str, pattern: str) -> str:
             raise ContradictionError(f"the load made no {pattern}")
         path = life.chance.choice(files)
         content = bytearray(path.read_bytes())
-        at = life.chance.randrange(used(path))
+        at = life.chance.randrange(len(content))
         content[at] ^= 1 << life.chance.randrange(8)
         path.write_bytes(content)
         return _refused_or_intact(life, path.name)

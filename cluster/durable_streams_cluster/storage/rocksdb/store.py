@@ -27,7 +27,6 @@ from durable_streams_cluster.storage.rocksdb.open import FAMILIES, WRITE_BUFFER,
 from durable_streams_cluster.storage.rocksdb.reader import RocksReader
 from durable_streams_cluster.storage.rocksdb.reclaim import MARK, Range, Waiting, read_mark
 from durable_streams_cluster.storage.rocksdb.wal_recovery import FAMILY_TURN, TURNS_KEPT, DurableTurn, turn_key
-from durable_streams_cluster.storage.rocksdb.zeros import Zeros
 
 _RECORD_EVERY_MS: Final = 1000
 """``durable-turn`` is written at most this often, in milliseconds."""
@@ -75,7 +74,6 @@ class RocksKv(RocksReader):
         self._flushed_ms = 0
         self._room = Room(database, families, directory.db, share, compacting=setup.compacting)
         self._levels = Levels((*families, database), families[Family.DATA], setup.flush_bytes)
-        self._zeros = Zeros(directory.db, setup.flush_bytes)
         self._closed = False
         self._disk = threading.Lock()
         """Held by whoever syncs, flushes or closes."""
@@ -200,9 +198,7 @@ class RocksKv(RocksReader):
                     rows.put(reclaim.mark_key(each), reclaim.mark_value(each))
                 else:
                     rows.delete(reclaim.mark_key(each))
-            size = rows.size_in_bytes()
             self._database.write(rows)
-            self._zeros.wrote(size, self.sync_count)
             if dead or corrections:
                 self._waiting.written(dead, corrections, self._clock.steady_ms())
             # Only now: a sync that runs meanwhile must not count a write that was not finished when it began.
@@ -258,7 +254,6 @@ class RocksKv(RocksReader):
         """
         with self._disk, self._gate:
             self._sync(record=True)
-            self._zeros.switch()
             unwritten = self._unwritten()
             try:
                 # The first one starts a new WAL; the others find it empty and start none.
@@ -281,7 +276,6 @@ class RocksKv(RocksReader):
         """
         with self._disk, self._gate:
             self._sync(record=True)
-            self._zeros.switch()
             make_directory(place)
             for name in SMALL_FILES:
                 shutil.copyfile(self._directory.path / name, place / name)

@@ -11,7 +11,7 @@ from rocksdict import Options, Rdict
 from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.storage.rocksdb.wal_recovery import DurableTurn, find_pitfall
+from durable_streams_cluster.storage.rocksdb.wal_recovery import BLOCK, DurableTurn, find_pitfall
 from tests.cluster.storage.crashes import (
     DATA,
     LOG,
@@ -21,6 +21,7 @@ from tests.cluster.storage.crashes import (
     assert_refused,
     crash,
     cut,
+    damage,
     flip,
     headers,
     make_endless,
@@ -106,6 +107,42 @@ def test_a_zero_page_in_the_unsynced_tail_is_cut(
     assert turns(opened) == list(range(1, left + 21))
     assert not caplog.records
     opened.close()
+
+
+def fill_block(kv: RocksKv, wal: Path) -> None:
+    """Write two batches, the second of which ends exactly at a WAL block boundary."""
+
+    def put(size: int) -> int:
+        before, batch = wal.stat().st_size, WriteBatch()
+        batch.put(DATA, b"\xff", b"x" * size)
+        kv.write(batch)
+        return wal.stat().st_size - before
+
+    overhead = put(1000) - 1000
+    put(-wal.stat().st_size % BLOCK - overhead)
+    assert wal.stat().st_size % BLOCK == 0
+
+
+@pytest.mark.parametrize("synced", [False, True])
+def test_hole_before_a_record_is_truncated_only_if_unsynced(kv: RocksKv, tmp_path: Path, synced: bool) -> None:
+    """RocksDB silently skips such a hole, so a power loss would look like lost writes in the middle of the log."""
+    wal = wals(tmp_path / "kv")[-1]
+    while not 5_000 < -wal.stat().st_size % BLOCK < 15_000:  # Keeps both length varints of fill_block at two bytes.
+        write(kv)
+    kv.sync()
+    at, last = wal.stat().st_size, kv.last_write
+    fill_block(kv, wal)
+    write(kv)
+    if synced:
+        kv.sync()
+    crashed = crash(tmp_path / "kv")
+    damage(wals(crashed)[-1], at, bytes(-at % BLOCK))
+    if synced:
+        assert_refused(crashed, f"turn {last + 3} was synced, but only {last} is there")
+    else:
+        recovered = reopen(crashed)
+        assert turns(recovered) == list(range(1, last + 1))
+        recovered.close()
 
 
 def test_a_tail_of_zeros_or_of_garbage_is_cut(kv: RocksKv, tmp_path: Path) -> None:
