@@ -1,28 +1,25 @@
 """A client of a cluster: channels to its nodes, and handles to its streams."""
 
-import asyncio
 import importlib
-import os
 from collections.abc import AsyncIterator, Sequence
 from types import TracebackType
 from typing import Self
 
 from durable_streams_client._internal import encoding
-from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.subscriptions.subscription import Subscription, SubscriptionInfo, info_of
+from durable_streams_client.subscriptions.subscription import (
+    Subscription,
+    SubscriptionInfo,
+    list_subscriptions,
+)
 from durable_streams_client.subscriptions.worker import Worker
 from durable_streams_client.transport.base import DEFAULT_TARGET, Transport
-from durable_streams_client.transport.control import answer
 from durable_streams_client.transport.http.codec import RequestHeaders
+from durable_streams_client.transport.session import Session
 from durable_streams_client.transport.tls import Tls
-from durable_streams_client.types import ControlRequest, ListedStream, Token
+from durable_streams_client.types import ListedStream, Token
 
 LIST_PAGE = 1000
-ELSEWHERE = (
-    "make one in each process and event loop that uses it: with gunicorn --preload, in a lifespan hook or post_fork; "
-    "of multiprocessing, in the child"
-)
 
 
 class Client:
@@ -69,28 +66,24 @@ class Client:
         """
         if isinstance(token, str):
             encoding.token(token)
-        self.timeout_s = timeout_s
-        self._target = [target] if isinstance(target, str) else list(target)
-        self._transport: Transport = _transport(self._target, token, headers, tls)
-        self._process = os.getpid()
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._closed = False
+        targets = [target] if isinstance(target, str) else list(target)
+        self.session = Session(_transport(targets, token, headers, tls), timeout_s)
+        """The transport and default timeout that this client's handles share."""
 
     def stream(self, path: str, *, content_type: str | None = None) -> Stream:
         """A handle to the stream at ``path``, which need not be there; nothing is asked.
 
         ``content_type``: of the stream, if it is known; else it is asked for before the first append.
         """
-        return Stream(self, path, content_type)
+        return Stream(self.session, path, content_type)
 
     def subscription(self, name: str) -> Subscription:
         """A handle to the subscription with this name, which need not be there; nothing is asked."""
-        return Subscription(self, name)
+        return Subscription(self.session, name)
 
     async def subscriptions(self, *, timeout_s: float | None = None) -> Sequence[SubscriptionInfo]:
         """All that may be seen, by name. Other servers know no such list."""
-        told = await self.transport.control(ControlRequest("list"), timeout_s or self.timeout_s)
-        return [info_of(each) for each in answer(told)["subscriptions"]]
+        return await list_subscriptions(self.session, timeout_s)
 
     def worker(
         self,
@@ -116,14 +109,14 @@ class Client:
         """
         if not (wake_stream or subscription):
             raise ValueError("name the wake stream of subscriptions, or one subscription")
-        return Worker(self, wake_stream, subscription, name, max_bytes, idle_s)
+        return Worker(self.session, wake_stream, subscription, name, max_bytes, idle_s)
 
     async def list(
         self, prefix: str = "", *, after: str = "", timeout_s: float | None = None
     ) -> AsyncIterator[ListedStream]:
         """Streams whose path begins with ``prefix``, by path; only those behind ``after``."""
         while True:
-            found = await self.transport.list_streams(prefix, after, LIST_PAGE, timeout_s or self.timeout_s)
+            found = await self.session.transport.list_streams(prefix, after, LIST_PAGE, self.session.timeout(timeout_s))
             for each in found:
                 yield each
             if len(found) < LIST_PAGE:
@@ -132,9 +125,7 @@ class Client:
 
     async def aclose(self) -> None:
         """Let go of all connections. What is under way fails."""
-        if not self._closed:
-            self._closed = True
-            await self._transport.aclose()
+        await self.session.aclose()
 
     async def __aenter__(self) -> Self:
         return self
@@ -143,25 +134,6 @@ class Client:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.aclose()
-
-    @property
-    def transport(self) -> Transport:
-        """How the cluster is reached.
-
-        Raises:
-            ClientClosedError: it was closed; or this is another process or event loop than it was used in.
-
-        """
-        if self._closed:
-            raise ClientClosedError("this client was closed")
-        if self._process != os.getpid():
-            raise ClientClosedError(f"this client was made in another process; {ELSEWHERE}")
-        loop = asyncio.get_running_loop()
-        if self._loop is None:
-            self._loop = loop
-        elif self._loop is not loop:
-            raise ClientClosedError(f"this client was used on another event loop; {ELSEWHERE}")
-        return self._transport
 
 
 def _transport(

@@ -32,6 +32,7 @@ from durable_streams_client.subscriptions.subscription import SubscriptionInfo
 from durable_streams_client.subscriptions.worker import Work
 from durable_streams_client.transport.base import DEFAULT_TARGET
 from durable_streams_client.transport.http.codec import RequestHeaders
+from durable_streams_client.transport.session import ONE_CLIENT_PER_LOOP
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
     START,
@@ -94,7 +95,7 @@ class Loop:
             raise RuntimeError("a callback of an acknowledgement must not wait: hand what follows to another thread")
         if self._process != os.getpid():
             coroutine.close()
-            raise ClientClosedError(f"this client was made in another process; {client.ELSEWHERE}")
+            raise ClientClosedError(f"this client was made in another process; {ONE_CLIENT_PER_LOOP}")
         with self._lock:
             if self._closed:
                 coroutine.close()

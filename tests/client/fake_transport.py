@@ -6,6 +6,7 @@ from typing import Any
 
 from durable_streams_client import Client
 from durable_streams_client.errors import DurableStreamError
+from durable_streams_client.transport.session import Session
 from durable_streams_client.types import AppendRequest, AppendResult, HeadResult, Page
 
 
@@ -65,7 +66,7 @@ class FakeTransport:
 
 def client_of(fake: Any) -> Client:
     client = Client("nowhere:1")
-    client._transport = fake
+    client.session = Session(fake, client.session.timeout())
     return client
 
 

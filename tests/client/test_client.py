@@ -193,7 +193,7 @@ def test_a_producer_with_a_name_may_only_close_the_stream(target: str) -> None:
 
 
 async def raw(client: Client, **request: Any) -> Any:
-    return await client.transport.begin_append(AppendRequest(**request), 10)
+    return await client.session.transport.begin_append(AppendRequest(**request), 10)
 
 
 def batch(epoch: int, seq: int) -> ProducerBatch:
@@ -316,7 +316,7 @@ def test_a_client_is_of_one_event_loop(target: str) -> None:
         await client.stream("s", content_type="text/plain").create()
 
     async def end() -> None:
-        await client._transport.aclose()
+        await client.session._transport.aclose()
 
     with asyncio.Runner() as runner:
         runner.run(use())

@@ -55,7 +55,7 @@ def test_what_goes_wrong_has_its_name(url: str) -> None:
         await fails(stream.append("x", stream_seq="5"), e.SeqConflictError)
         await fails(client.stream(stream.path, content_type="a/b").append("x"), e.ContentTypeMismatchError)
         gap = AppendRequest(stream.path, b"x", TEXT, producer=ProducerBatch("p", 0, 3))
-        await fails(client.transport.begin_append(gap, 10), e.SequenceGapError)
+        await fails(client.session.transport.begin_append(gap, 10), e.SequenceGapError)
         await stream.fork(f"{stream.path}/f")
         await stream.close()
         await fails(stream.append("x"), e.StreamClosedError)

@@ -117,7 +117,8 @@ class UIMessageStreams(Writing):
 
     async def _answers(self, chat: str, count: int) -> list[ListedStream]:
         """The newest ones, the last first."""
-        return await self._client.transport.list_streams(self._below(chat), "", count, self._client.timeout_s)
+        session = self._client.session
+        return await session.transport.list_streams(self._below(chat), "", count, session.timeout())
 
     def _below(self, chat: str) -> str:
         if not chat:

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import DurableStreamError, StreamNotFoundError, UnavailableError
+from durable_streams_client.transport.session import Session
 from durable_streams_client.types import START, Offset, Page
 
 if TYPE_CHECKING:
-    from durable_streams_client.client import Client
     from durable_streams_client.streams.stream import Stream
 
 
@@ -98,7 +98,7 @@ class Follower:
 
     def __init__(
         self,
-        client: "Client",
+        session: Session,
         stream: "Stream",
         offset: Offset | None,
         max_bytes: int,
@@ -106,7 +106,7 @@ class Follower:
         name: str,
         patience_s: float | None,
     ) -> None:
-        self._client = client
+        self._session = session
         self._stream = stream
         self.offset = offset
         """Where the next page begins; None: it is not known yet."""
@@ -139,7 +139,7 @@ class Follower:
         failing_s: float | None = None
         while not self.closed and not self._left:
             try:
-                page = await self._next()
+                page = await self._next(self.offset)
             except DurableStreamError as error:
                 await self._hang_up()
                 if not error.retryable:
@@ -157,10 +157,9 @@ class Follower:
         await self._hang_up()
         raise StopAsyncIteration
 
-    async def _next(self) -> Page | None:
+    async def _next(self, offset: Offset) -> Page | None:
         if self._pages is None:
-            assert self.offset is not None
-            self._pages = self._client.transport.follow(self._stream.path, self.offset, self._max_bytes)
+            self._pages = self._session.transport.follow(self._stream.path, offset, self._max_bytes)
         pages = self._pages
         waiting = self._waiting = asyncio.ensure_future(anext(pages))
         try:

@@ -17,6 +17,7 @@ from durable_streams_client.errors import (
     ProducerFencedError,
     SequenceGapError,
 )
+from durable_streams_client.transport.session import Session
 from durable_streams_client.types import AppendRequest, AppendResult, ProducerBatch, is_json
 
 
@@ -91,7 +92,6 @@ class Accumulator:
 
 
 if TYPE_CHECKING:
-    from durable_streams_client.client import Client
     from durable_streams_client.streams.stream import Stream
 
 Acknowledgement = asyncio.Future[AppendResult]
@@ -132,7 +132,7 @@ class Producer:
 
     def __init__(
         self,
-        client: "Client",
+        session: Session,
         stream: "Stream",
         identity: str,
         epoch: int,
@@ -144,7 +144,7 @@ class Producer:
         """``is_fresh``: nobody has had this ``identity`` before. Raises ValueError: no server takes this epoch."""
         if not 0 <= epoch < 2**53:
             raise ValueError("epoch must be from 0 to 2**53 - 1")
-        self._client = client
+        self._session = session
         self._stream = stream
         self.id = identity
         self.epoch = epoch
@@ -313,7 +313,7 @@ class Producer:
         type_ = None if batch.closes else self._stream.content_type
         request = AppendRequest(self._stream.path, batch.body, type_, batch.closes, producer=place)
         try:
-            sent = self._client.transport.begin_append(request, self._limits.delivery_timeout_s)
+            sent = self._session.transport.begin_append(request, self._limits.delivery_timeout_s)
         except Exception as error:
             self._fail(_told(error))
             return

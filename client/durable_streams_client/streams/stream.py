@@ -1,11 +1,12 @@
 """A handle to one stream."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
 
 from durable_streams_client._internal.encoding import encode
 from durable_streams_client.streams.consumer import Follower, OffsetStore
 from durable_streams_client.streams.producer import Producer, ProducerLimits
+from durable_streams_client.transport.session import Session
 from durable_streams_client.types import (
     START,
     AppendRequest,
@@ -18,16 +19,12 @@ from durable_streams_client.types import (
     Page,
 )
 
-if TYPE_CHECKING:
-    from durable_streams_client.client import Client
-    from durable_streams_client.transport.base import Transport
-
 
 class Stream:
     """The stream at one path. Made by ``Client.stream``; as cheap as a string."""
 
-    def __init__(self, client: "Client", path: str, content_type: str | None = None) -> None:
-        self._client = client
+    def __init__(self, session: Session, path: str, content_type: str | None = None) -> None:
+        self._session = session
         self.path = path
         self.content_type = content_type
         """Of the stream, as far as it is known here."""
@@ -63,7 +60,7 @@ class Stream:
         wanted = content_type or self.content_type
         first = encode(body, wanted or "application/octet-stream") if body != b"" else b""
         request = CreateRequest(self.path, wanted, ttl_s, expires_at_ms, closed, first)
-        return self._learn(await self._transport.create(request, timeout_s or self._client.timeout_s))
+        return self._learn(await self._session.transport.create(request, self._session.timeout(timeout_s)))
 
     async def fork(
         self,
@@ -92,9 +89,9 @@ class Stream:
             ForkSourceError: this stream is not there, or was deleted.
 
         """
-        fork = Stream(self._client, path)
+        fork = Stream(self._session, path)
         request = CreateRequest(path, None, ttl_s, expires_at_ms, fork=Fork(self.path, offset, sub_offset))
-        fork._learn(await self._transport.create(request, timeout_s or self._client.timeout_s))
+        fork._learn(await self._session.transport.create(request, self._session.timeout(timeout_s)))
         return fork
 
     async def append(
@@ -127,20 +124,20 @@ class Stream:
         type_ = await self.known_type(timeout_s)
         seq = stream_seq.encode() if isinstance(stream_seq, str) else stream_seq
         request = AppendRequest(self.path, encode(data, type_), type_, close, seq, None, if_match)
-        return await self._transport.begin_append(request, timeout_s or self._client.timeout_s)
+        return await self._session.transport.begin_append(request, self._session.timeout(timeout_s))
 
     async def close(self, *, timeout_s: float | None = None) -> AppendResult:
         """Let it take no more appends, for ever (PROTOCOL 5.3)."""
         request = AppendRequest(self.path, close=True)
-        return await self._transport.begin_append(request, timeout_s or self._client.timeout_s)
+        return await self._session.transport.begin_append(request, self._session.timeout(timeout_s))
 
     async def delete(self, *, timeout_s: float | None = None) -> bool:
         """Delete it (PROTOCOL 5.4); whether its data stays until its forks are gone. Raises StreamNotFoundError."""
-        return await self._transport.delete(self.path, timeout_s or self._client.timeout_s)
+        return await self._session.transport.delete(self.path, self._session.timeout(timeout_s))
 
     async def head(self, *, timeout_s: float | None = None) -> HeadResult:
         """What is known of it besides its data (PROTOCOL 5.5). Raises StreamNotFoundError."""
-        found = await self._transport.head(self.path, timeout_s or self._client.timeout_s)
+        found = await self._session.transport.head(self.path, self._session.timeout(timeout_s))
         self.content_type = found.content_type
         return found
 
@@ -152,7 +149,7 @@ class Stream:
             RetentionGoneError: the data at ``offset`` is no longer kept.
 
         """
-        page = await self._transport.read(self.path, offset, max_bytes, timeout_s or self._client.timeout_s)
+        page = await self._session.transport.read(self.path, offset, max_bytes, self._session.timeout(timeout_s))
         self.content_type = page.content_type
         return page
 
@@ -175,7 +172,7 @@ class Stream:
             patience_s: how long (seconds) it goes on trying while nobody answers; None: for ever.
 
         """
-        return Follower(self._client, self, offset, max_bytes, store, name or self.path, patience_s)
+        return Follower(self._session, self, offset, max_bytes, store, name or self.path, patience_s)
 
     def producer(
         self,
@@ -197,19 +194,14 @@ class Stream:
         """
         name, is_fresh = (id, False) if id else (uuid4().hex, True)
         limits = limits or ProducerLimits()
-        return Producer(self._client, self, name, epoch, is_fresh=is_fresh, auto_claim=auto_claim, limits=limits)
+        return Producer(self._session, self, name, epoch, is_fresh=is_fresh, auto_claim=auto_claim, limits=limits)
 
     async def known_type(self, timeout_s: float | None = None) -> str:
         """The content type; asks for it if it is not known. Raises StreamNotFoundError."""
         if self.content_type is None:
-            await self.head(timeout_s=timeout_s)
-        assert self.content_type is not None
+            return (await self.head(timeout_s=timeout_s)).content_type
         return self.content_type
 
     def _learn(self, created: CreateResult) -> CreateResult:
         self.content_type = created.content_type
         return created
-
-    @property
-    def _transport(self) -> "Transport":
-        return self._client.transport

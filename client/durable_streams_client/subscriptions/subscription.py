@@ -6,11 +6,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 from uuid import uuid4
 
+from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport import control
+from durable_streams_client.transport.session import Session
 from durable_streams_client.types import START, ControlRequest, Offset
 
 if TYPE_CHECKING:
-    from durable_streams_client.client import Client
     from durable_streams_client.subscriptions.worker import Worker
 
 
@@ -66,7 +67,7 @@ class Claim:
 
     def __init__(
         self,
-        client: "Client",
+        session: Session,
         subscription: str,
         wake_id: str,
         generation: int,
@@ -74,7 +75,7 @@ class Claim:
         streams: Sequence[Pending],
         lease_s: float,
     ) -> None:
-        self._client = client
+        self._session = session
         self.subscription = subscription
         self.wake_id = wake_id
         self.generation = generation
@@ -107,15 +108,15 @@ class Claim:
     async def _report(self, operation: str, more: dict[str, Any], timeout_s: float | None) -> Any:
         body = json.dumps({"wake_id": self.wake_id, "generation": self.generation, **more}).encode()
         request = ControlRequest(operation, self.subscription, body, self._token, by=uuid4().hex)
-        timeout_s = timeout_s or self._client.timeout_s
-        return control.answer(await self._client.transport.control(request, timeout_s))
+        timeout_s = self._session.timeout(timeout_s)
+        return control.answer(await self._session.transport.control(request, timeout_s))
 
 
 class Subscription:
     """The subscription with one name. Made by ``Client.subscription``; as cheap as a string."""
 
-    def __init__(self, client: "Client", name: str) -> None:
-        self._client = client
+    def __init__(self, session: Session, name: str) -> None:
+        self._session = session
         self.id = name
 
     def __repr__(self) -> str:
@@ -160,7 +161,7 @@ class Subscription:
             wanted |= {"type": "webhook", "webhook": {"url": webhook}}
         else:
             wake_stream = wake_stream or f"wakes/{self.id}"
-            await self._client.stream(wake_stream, content_type="application/json").create(timeout_s=timeout_s)
+            await Stream(self._session, wake_stream, "application/json").create(timeout_s=timeout_s)
             wanted |= {"type": "pull-wake", "wake_stream": wake_stream}
         return info_of(await self._ask("create", wanted, timeout_s))
 
@@ -195,26 +196,28 @@ class Subscription:
 
         """
         told = await self._ask("claim", {"worker": worker}, timeout_s, by)
-        return claim_of(self._client, self.id, told, told["token"], told["lease_ttl_ms"] / 1000)
+        return claim_of(self._session, self.id, told, told["token"], told["lease_ttl_ms"] / 1000)
 
     def worker(self, name: str = "", *, max_bytes: int = 0, idle_s: float | None = None) -> "Worker":
         """One that does what there is to do in this subscription: see ``Client.worker``."""
-        return self._client.worker(subscription=self.id, name=name, max_bytes=max_bytes, idle_s=idle_s)
+        from durable_streams_client.subscriptions.worker import Worker  # noqa: PLC0415
+
+        return Worker(self._session, "", self.id, name, max_bytes, idle_s)
 
     async def _ask(self, operation: str, body: Any, timeout_s: float | None, by: str = "") -> Any:
         given = json.dumps(body).encode() if body is not None else b""
         request = ControlRequest(operation, self.id, given, by=by or uuid4().hex)
-        return control.answer(await self._client.transport.control(request, timeout_s or self._client.timeout_s))
+        return control.answer(await self._session.transport.control(request, self._session.timeout(timeout_s)))
 
 
-def claim_of(client: "Client", name: str, told: Any, token: str, lease_s: float) -> Claim:
+def claim_of(session: Session, name: str, told: Any, token: str, lease_s: float) -> Claim:
     """From what a worker is told, who claimed it or is a webhook."""
     streams = [
         Pending(each["path"], _offset(each["acked_offset"]), each["tail_offset"])
         for each in told["streams"]
         if each["has_pending"]
     ]
-    return Claim(client, name, told["wake_id"], told["generation"], token, streams, lease_s)
+    return Claim(session, name, told["wake_id"], told["generation"], token, streams, lease_s)
 
 
 def info_of(told: Any) -> SubscriptionInfo:
@@ -242,3 +245,9 @@ def info_of(told: Any) -> SubscriptionInfo:
 
 def _offset(acked: str) -> Offset:
     return START if acked == "-1" else acked
+
+
+async def list_subscriptions(session: Session, timeout_s: float | None = None) -> list[SubscriptionInfo]:
+    """Return the subscriptions that the caller may see, sorted by name."""
+    reply = await session.transport.control(ControlRequest("list"), session.timeout(timeout_s))
+    return [info_of(each) for each in control.answer(reply)["subscriptions"]]

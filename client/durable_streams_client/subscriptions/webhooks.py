@@ -19,7 +19,7 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import httpx
 from cryptography.exceptions import InvalidSignature
@@ -28,10 +28,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.subscriptions.subscription import Claim, claim_of
 from durable_streams_client.transport.control import answer
+from durable_streams_client.transport.session import HasSession
 from durable_streams_client.types import ControlRequest
-
-if TYPE_CHECKING:
-    from durable_streams_client.client import Client
 
 WINDOW_S = 300.0
 """What was signed earlier, or later, is refused: nobody can send again what he once heard."""
@@ -63,12 +61,12 @@ class Wake:
         self.generation: int = told["generation"]
         """Larger than that of any wake before."""
 
-    def claim(self, client: "Client", lease_s: float = LEASE_S) -> Claim:
+    def claim(self, client: HasSession, lease_s: float = LEASE_S) -> Claim:
         """The work, to say what is done of it: before the webhook is answered, or, if it takes longer, behind that.
 
         ``lease_s``: of the subscription.
         """
-        return claim_of(client, self.subscription, self._told, self._told["callback_token"], lease_s)
+        return claim_of(client.session, self.subscription, self._told, self._told["callback_token"], lease_s)
 
     @property
     def streams(self) -> tuple[str, ...]:
@@ -80,7 +78,7 @@ class WebhookReceiver:
     """Knows the keys of a cluster."""
 
     def __init__(
-        self, keys: "Client | str", subscriptions: str | Sequence[str], *, now_s: Callable[[], float] = _now_s
+        self, keys: HasSession | str, subscriptions: str | Sequence[str], *, now_s: Callable[[], float] = _now_s
     ) -> None:
         """``keys``: a client of the cluster; or the URL in ``SubscriptionInfo.jwks_url``, not what a webhook says.
 
@@ -146,7 +144,8 @@ class WebhookReceiver:
             async with httpx.AsyncClient() as client:
                 told = _json((await client.get(self._source)).raise_for_status())
         else:
-            told = answer(await self._source.transport.control(ControlRequest("keys"), self._source.timeout_s))
+            session = self._source.session
+            told = answer(await session.transport.control(ControlRequest("keys"), session.timeout()))
         try:
             return {
                 each["kid"]: Ed25519PublicKey.from_public_bytes(_bytes(each["x"]))

@@ -27,11 +27,10 @@ from durable_streams_client.errors import (
     SubscriptionNotFoundError,
     WorkLostError,
 )
-from durable_streams_client.subscriptions.subscription import Claim, Pending
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.subscriptions.subscription import Claim, Pending, Subscription, list_subscriptions
+from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, Offset, Page
-
-if TYPE_CHECKING:
-    from durable_streams_client.client import Client
 
 SAID_S = 1.0
 """What was done is said so often at least: so much is done again after a crash."""
@@ -44,9 +43,9 @@ log = logging.getLogger(__name__)
 class Held:
     """One claim, until it is given back or lost."""
 
-    def __init__(self, client: "Client", claim: Claim, reached: dict[str, Offset], max_bytes: int) -> None:
+    def __init__(self, session: Session, claim: Claim, reached: dict[str, Offset], max_bytes: int) -> None:
         """``reached``: how far this worker came in each stream before, though perhaps he could not say so."""
-        self._client = client
+        self._session = session
         self.claim = claim
         self._reached = reached
         self._max_bytes = max_bytes
@@ -74,7 +73,7 @@ class Held:
 
     async def read(self, path: str) -> Page | None:
         """What is to be done next in a stream; None: nothing, and it is left no more."""
-        stream, offset, page = self._client.stream(path), self.left[path].offset, None
+        stream, offset, page = Stream(self._session, path), self.left[path].offset, None
         with contextlib.suppress(StreamNotFoundError):
             try:
                 page = await stream.read(offset, max_bytes=self._max_bytes)
@@ -135,7 +134,6 @@ def _now() -> float:
 
 
 if TYPE_CHECKING:
-    from durable_streams_client.client import Client
     from durable_streams_client.streams.consumer import Follower
 
 LOOK_S = 30.0
@@ -191,10 +189,10 @@ class Worker:
     """
 
     def __init__(
-        self, client: "Client", wake_stream: str, subscription: str, name: str, max_bytes: int, idle_s: float | None
+        self, session: Session, wake_stream: str, subscription: str, name: str, max_bytes: int, idle_s: float | None
     ) -> None:
         """See ``Client.worker``."""
-        self._client = client
+        self._session = session
         self._wake_stream = wake_stream
         self._only = subscription
         self.name = name or f"{socket.gethostname()}-{os.getpid()}-{uuid4().hex[:6]}"
@@ -333,7 +331,7 @@ class Worker:
                 name, by = next(iter(self._due.items()))
                 if (claim := await self._claim(name, by)) is not None:
                     reached = self._reached.setdefault(name, {})
-                    self._held = Held(self._client, claim, reached, self._max_bytes)
+                    self._held = Held(self._session, claim, reached, self._max_bytes)
                     return self._held
             wait_s = LOOK_S if self._idle_s is None else min(LOOK_S, begun_s + self._idle_s - loop.time())
             if wait_s <= 0:
@@ -343,7 +341,7 @@ class Worker:
 
     async def _claim(self, name: str, by: str) -> Claim | None:
         try:
-            claim = await self._client.subscription(name).claim(self.name, by=by)
+            claim = await Subscription(self._session, name).claim(self.name, by=by)
         except (NoWorkError, ClaimedError):
             claim = None
         except SubscriptionNotFoundError:
@@ -357,11 +355,11 @@ class Worker:
     async def _listen(self) -> None:
         """Hear of work from now on."""
         if not self._wake_stream:
-            info = await self._client.subscription(self._only).read()
+            info = await Subscription(self._session, self._only).read()
             if info.wake_stream is None:
                 raise ValueError(f"nobody claims the work of {self._only!r}: a webhook is told of it")
             self._wake_stream = info.wake_stream
-        stream = self._client.stream(self._wake_stream)
+        stream = Stream(self._session, self._wake_stream)
         begin = (await stream.read(NOW)).next_offset
         await self._look()
         self._events = stream.follow(begin)
@@ -394,7 +392,7 @@ class Worker:
             self._due.setdefault(self._only, uuid4().hex)
             return
         with contextlib.suppress(SubscriptionError):  # Other servers know no list; their events are told again.
-            for each in await self._client.subscriptions():
+            for each in await list_subscriptions(self._session):
                 if each.wake_stream == self._wake_stream and each.pending:
                     self._due.setdefault(each.id, uuid4().hex)
 

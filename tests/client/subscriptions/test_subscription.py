@@ -335,7 +335,7 @@ def test_who_is_cut_off_ends_his_calls_when_the_lease_has_ended(target: str, mon
             raise e.UnavailableError("no route")
 
         async def do(work: Work) -> None:
-            monkeypatch.setattr(client.transport, "control", cut)
+            monkeypatch.setattr(client.session.transport, "control", cut)
             try:
                 await asyncio.sleep(60)
             finally:

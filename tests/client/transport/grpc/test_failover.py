@@ -22,12 +22,12 @@ def test_one_node_is_enough_to_find_the_others(tmp_path: Path) -> None:
             targets = dict(zip(cluster.names, cluster.targets, strict=True))
             named = random.choice([name for name in cluster.names if name != leader])
             async with Client(targets[named]) as client:
-                assert isinstance(client.transport, GrpcTransport)
+                assert isinstance(client.session.transport, GrpcTransport)
                 stream = client.stream("s")
                 await stream.create(content_type="text/plain", body="1 ")
-                await until_it_knows(client.transport, targets[leader])
+                await until_it_knows(client.session.transport, targets[leader])
                 await stream.append("2 ")
-                assert client.transport._writer._target == targets[leader]
+                assert client.session.transport._writer._target == targets[leader]
                 kill(cluster.pids[named])
                 await stream.append("3")
                 assert (await stream.read()).data == b"1 2 3"

@@ -1,0 +1,62 @@
+"""The connection state that a client shares with its handles."""
+
+import asyncio
+import os
+from typing import Protocol
+
+from durable_streams_client.errors import ClientClosedError
+from durable_streams_client.transport.base import Transport
+
+ONE_CLIENT_PER_LOOP = (
+    "make one in each process and event loop that uses it: with gunicorn --preload, in a lifespan hook or post_fork; "
+    "with multiprocessing, in the child"
+)
+
+
+class Session:
+    """A transport and a default timeout, bound to one process and to the first event loop that uses them."""
+
+    def __init__(self, transport: Transport, default_timeout_s: float) -> None:
+        self._transport = transport
+        self._default_timeout_s = default_timeout_s
+        self._pid = os.getpid()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._closed = False
+
+    @property
+    def transport(self) -> Transport:
+        """The transport to the cluster.
+
+        Raises:
+            ClientClosedError: The session is closed, or belongs to another process or event loop.
+
+        """
+        if self._closed:
+            raise ClientClosedError("this client was closed")
+        if self._pid != os.getpid():
+            raise ClientClosedError(f"this client was made in another process; {ONE_CLIENT_PER_LOOP}")
+        loop = asyncio.get_running_loop()
+        if self._loop is None:
+            self._loop = loop
+        elif self._loop is not loop:
+            raise ClientClosedError(f"this client was used on another event loop; {ONE_CLIENT_PER_LOOP}")
+        return self._transport
+
+    def timeout(self, timeout_s: float | None = None) -> float:
+        """Return ``timeout_s``, or the default if it is None. Zero is a valid timeout."""
+        return self._default_timeout_s if timeout_s is None else timeout_s
+
+    async def aclose(self) -> None:
+        """Close the transport. Calls in flight fail."""
+        if not self._closed:
+            self._closed = True
+            await self._transport.aclose()
+
+
+class HasSession(Protocol):
+    """A ``Client``, as seen by the modules that ``client.py`` may import."""
+
+    @property
+    def session(self) -> Session:
+        """The client's session."""
+        ...
