@@ -78,7 +78,7 @@ def grown(rows: Sequence[Figures], name: str) -> float:
 def plot(rows: Sequence[Figures], other: Sequence[Figures], place: Path) -> None:
     """Each figure over time, and those of the other node as dots; nothing without matplotlib."""
     try:
-        from matplotlib import pyplot  # noqa: PLC0415
+        from matplotlib import pyplot
     except ImportError:
         return
     units = {"rate": "appends/s", "p99_ms": "p99, ms", "resident_mib": "memory, MiB", "disk_mib": "disk, MiB"}

@@ -69,10 +69,10 @@ def _verdict(verdict: Verdict) -> str:
 def plots(rows: Sequence[Row], found: Rounds, folder: Path) -> list[Path]:
     """Bars of each unit's rows, by who; empty without matplotlib."""
     try:
-        import matplotlib  # noqa: PLC0415
+        import matplotlib
 
         matplotlib.use("Agg")
-        from matplotlib import pyplot  # noqa: PLC0415
+        from matplotlib import pyplot
     except ImportError:
         return []
     made = []

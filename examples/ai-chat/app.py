@@ -49,7 +49,7 @@ async def ask(messages: Sequence[Mapping[str, Any]]) -> AsyncIterator[Any]:
     app.state.asked += 1
     if not os.environ.get("OPENAI_API_KEY"):
         return script()
-    from openai import AsyncOpenAI  # noqa: PLC0415  # only who has a key needs it
+    from openai import AsyncOpenAI  # only who has a key needs it
 
     said = [{"role": each["role"], "content": text(each)} for each in messages if text(each)]
     model = os.environ.get("OPENAI_MODEL", "gpt-4.1-mini")

@@ -31,7 +31,7 @@ class Tls:
 
     def for_grpc(self) -> "grpc.ChannelCredentials":
         """Raises OSError: a file cannot be read."""
-        import grpc  # noqa: PLC0415  # who speaks HTTP needs none of it
+        import grpc  # who speaks HTTP needs none of it
 
         return grpc.ssl_channel_credentials(*self.read())
 

@@ -168,9 +168,9 @@ class Bucket:
 
     def __init__(self, bucket: str, prefix: str, environ: Mapping[str, str]) -> None:
         try:
-            import boto3  # noqa: PLC0415  # only who has a bucket needs it
-            from boto3.s3.transfer import TransferConfig  # noqa: PLC0415
-            from botocore.exceptions import BotoCoreError, ClientError  # noqa: PLC0415
+            import boto3  # only who has a bucket needs it
+            from boto3.s3.transfer import TransferConfig
+            from botocore.exceptions import BotoCoreError, ClientError
         except ModuleNotFoundError:
             raise PlaceError("s3:// needs boto3. Next step: pip install 'durable-streams-cluster[s3]'") from None
         self._errors: tuple[type[Exception], ...] = (BotoCoreError, ClientError)

@@ -1,0 +1,59 @@
+"""The code that must be deterministic: the same arguments give the same result on every replica and in the simulator.
+
+A test fails if a name listed here does not exist, so a rename or a merge cannot silently remove code from the checks.
+"""
+
+CLUSTER, CLIENT, PROTO = "durable_streams_cluster", "durable_streams_client", "durable_streams_proto"
+
+PURE_PACKAGES = (
+    f"{CLUSTER}.raft",
+    f"{CLUSTER}.replica",
+    f"{CLUSTER}.streams",
+    f"{CLUSTER}.config",
+    f"{CLIENT}._internal",
+)
+
+_MODULES_BY_PACKAGE = {
+    f"{CLUSTER}.api": "validation",
+    f"{CLUSTER}.auth": "jwt_verifier policy principal rate_limit scopes",
+    f"{CLUSTER}.cli.devcluster": "plan",
+    f"{CLUSTER}.common": "errors ids limits",
+    f"{CLUSTER}.egress": "allowlist headers",
+    f"{CLUSTER}.features.proxy": "signed_urls",
+    f"{CLUSTER}.features.state": "materialize superseded",
+    f"{CLUSTER}.features.subscriptions": "leases model patterns schemas",
+    f"{CLUSTER}.features.yjs": "merge paths responses update_codec",
+    f"{CLUSTER}.gateway": "convert tail_cache",
+    f"{CLUSTER}.grpc_api": "codec errors",
+    f"{CLUSTER}.http_api": "caching event_offsets headers paths requests responses sse",
+    f"{CLUSTER}.storage": "codecs keys kv memory raft_log snapshot stream_reader stream_store",
+    f"{CLUSTER}.transport": "codec handshake send_queue",
+    CLIENT: "errors types",
+    f"{CLIENT}.cli": "argtypes",
+    f"{CLIENT}.transport": "control http.codec",
+    f"{CLIENT}.yjs": "updates",
+}
+PURE_MODULES = frozenset(
+    f"{package}.{name}" for package, names in _MODULES_BY_PACKAGE.items() for name in names.split()
+)
+
+# Pure classes and functions in modules that also perform I/O. What they use of their own module is checked too.
+PURE_DEFINITIONS = {
+    f"{CLUSTER}.features.subscriptions.signing": "StoredKey Key key_of",
+    f"{CLUSTER}.http_api.pages": "response listing",
+    f"{CLUSTER}.transport.connection": "frame payloads said heard Frames",
+    f"{CLIENT}.cli.admin": "archive",
+    f"{CLIENT}.cli.bench": "as_text as_json",
+    f"{CLIENT}.cli.import_export": "default_format exported Importer",
+    f"{CLIENT}.cli.output": (
+        "status_text members_text usage_text status_json members_json change_json usage_json leader_json "
+        "printable table"
+    ),
+    f"{CLIENT}.streams.producer": "ProducerLimits Accumulator",
+    f"{CLIENT}.transport.grpc.codec": "create append write written created head listed page decode_error control_of",
+    f"{CLIENT}.transport.grpc.routing": "Routes",
+    f"{CLIENT}.transport.grpc.writer": "parent",
+}
+
+# Modules that only declare types or constants. Pure code may import them, as it may import generated messages.
+DECLARATIONS = frozenset({f"{CLUSTER}.api.interface", f"{CLUSTER}.common.version"})
