@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from durable_streams_cluster.common.limits import MAX_TTL_S
-from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, Fork, Producer
 from durable_streams_cluster.streams.outcomes import Appended
@@ -29,7 +28,7 @@ from tests.regression.asking import (
     target,
 )
 from tests.regression.disk_node import serving_from
-from tests.support.virtual_time_node import settle, simulate, started
+from tests.support.virtual_time_node import background_tasks, settle, simulate, started
 
 PRODUCER = ("producer-id: p", "producer-epoch: 0")
 
@@ -233,7 +232,7 @@ def test_a_ttl_of_any_size_is_kept_or_refused(seconds: int) -> None:
         kept = seconds <= MAX_TTL_S
         assert (await put(world, "s", "x", f"stream-ttl: {seconds}")).status == (201 if kept else 400)
         world = await started(world.kv)
-        await Jobs(world.driver, world.streams, world.clock, world.metrics).expire()
+        await background_tasks(world).expire()
         await asyncio.sleep(min(0.9 * seconds, 1_000))
         assert (await get(world, "s")).status == (200 if kept and seconds else 404)
 

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.service.background import Jobs
 from tests.cluster.http_server.harness import run, serving, until
 from tests.regression.asking import (
     ask,
@@ -30,7 +29,7 @@ from tests.regression.asking import (
 )
 from tests.support import asgi
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import World, settle, simulate, started
+from tests.support.virtual_time_node import World, background_tasks, settle, simulate, started
 
 Act = Callable[[], Awaitable[Any]]
 
@@ -181,7 +180,7 @@ def test_the_end_of_a_streams_time_reaches_who_waits(lifetime: str) -> None:
         world = await started(limits=replace(Limits(), long_poll_timeout_s=3000, sse_lifetime_s=3000))
         await put(world, "s", "one", lifetime)
         poll, stream = await long_poll(world, "s"), await sse(world, "s")
-        jobs = Jobs(world.driver, world.streams, world.clock, world.metrics)
+        jobs = background_tasks(world)
         await asyncio.sleep(9.5)
         await jobs.expire()
         assert not poll.done

@@ -11,6 +11,7 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.features.state.compactor import Compaction
 from durable_streams_cluster.features.subscriptions.wiring import Subscribing
 from durable_streams_cluster.features.yjs.compactor import Documents
 from durable_streams_cluster.http_api.app import GatewayApp
@@ -174,13 +175,21 @@ class Life:
         self.driver.watchers.append(node.know_level)
         self.streams = LocalStreams(self.driver, LIMITS, POLICIES)
         self.app = GatewayApp(self.streams, LIMITS, clock, Random(1), self.metrics)
-        self._jobs = Jobs(self.driver, self.streams, clock, self.metrics)
+        self.compactor = Compaction(self.driver, POLICIES)
         merger = Here(lambda: node.random.uniform(0.001, 0.1))
         documents = Documents(self.driver, merger, MERGED_AFTER, 1 << 20)
         rng = Random(node.random.getrandbits(62))
         subscribing = Subscribing(self.driver, self.streams, Hooks(self), LIMITS, clock, rng, self.metrics)
         self.controls = subscribing.controls
-        self._jobs.more = [documents.run, documents.calm, *subscribing.chores]
+        self._jobs = Jobs(
+            self.driver,
+            self.streams,
+            clock,
+            self.metrics,
+            end_live_reads=lambda: None,
+            tasks=[documents.run, documents.calm, *subscribing.chores],
+            leader_tasks=[self.compactor.round],
+        )
         self._turn, self.replica.turn = self.replica.turn, self._watched_turn  # type: ignore[method-assign]
         if node.world.seed % CHECKS_RESTS == 0:
             self._rests, self.replica.rests = self.replica.rests, self._checked_rests  # type: ignore[method-assign]

@@ -86,7 +86,7 @@ class Scribe(Client):
         for began, at, rows in self.read_up_to:
             if rows != self.after[at]:
                 self.world.wrong.append(f"who read from {began} to {at} has {rows}, and not {self.after[at]}")
-        assert all(node.life.streams.compaction.puzzled == 0 for node in self.world.nodes if node.life is not None)
+        assert all(node.life.compactor.puzzled == 0 for node in self.world.nodes if node.life is not None)
         leader = self.world.leader
         if leader is not None and leader.life is not None:
             found = leader.life.streams.lifetimes.here(ROWS)

@@ -15,6 +15,7 @@ from durable_streams_cluster.features.subscriptions.webhooks import Webhooks
 from durable_streams_cluster.features.subscriptions.wiring import Subscribing
 from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.replica.cluster_time import Now
+from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.storage.kv import Space, WriteBatch, WriteStalled
 from durable_streams_cluster.storage.memory import MemoryKv
@@ -166,6 +167,11 @@ async def started(kv: StallingKv | None = None, limits: Limits | None = None, be
     world = World(kv or StallingKv(), limits or Limits(), SimulatedClock(begun_ms))
     await world.driver.start()
     return world
+
+
+def background_tasks(world: World) -> Jobs:
+    """Return the node's background task runner, without feature tasks."""
+    return Jobs(world.driver, world.streams, world.clock, world.metrics, end_live_reads=world.app.live.end)
 
 
 def subscribing(world: World) -> Subscribing:

@@ -30,9 +30,8 @@ class Shares(Protocol):
 class SharedWords:
     """Of one gateway."""
 
-    def __init__(self, shares: Shares, hear: Callable[[str, bytes], object]) -> None:
+    def __init__(self, shares: Shares) -> None:
         self._shares = shares
-        self._hear = hear
         self._said: Said = []
         self._size = 0
         self._some = asyncio.Event()
@@ -44,13 +43,13 @@ class SharedWords:
             self._size += len(words)
             self._some.set()
 
-    async def run(self) -> None:
-        """For ever, until cancelled."""
+    async def run(self, deliver: Callable[[str, bytes], object]) -> None:
+        """Exchange messages with a node until cancelled, and pass each received topic and payload to ``deliver``."""
         while True:
             try:
                 async for heard in self._shares.share(self._saying()):
                     for where, words in heard:
-                        self._hear(where, words)
+                        deliver(where, words)
             except DurableStreamError as error:
                 log.debug("nobody hears who is at which document: %s", error)
             await asyncio.sleep(AGAIN_S)

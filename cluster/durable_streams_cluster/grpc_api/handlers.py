@@ -65,7 +65,7 @@ class Calls:
         self.spreading = Spreading()
         self._sharing: dict[Sharing, None] = {}
 
-    def attach(self, streams: Streams, crowd: Crowd, controls: Controls) -> None:
+    def attach(self, streams: Streams, crowd: Crowd, controls: Controls | None) -> None:
         """The node is of a cluster: from now on it answers."""
         self._streams, self.follows.crowd, self._controls = streams, crowd, controls
 

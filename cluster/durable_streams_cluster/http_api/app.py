@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import types
-from collections.abc import Awaitable, Callable, Generator, Mapping, MutableMapping
+from collections.abc import Awaitable, Callable, Generator, Mapping, MutableMapping, Sequence
 from random import Random
 from typing import Any, TypeVar, cast
 from urllib.parse import quote, unquote_to_bytes, urlsplit
@@ -18,11 +18,10 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.version import __version__
-from durable_streams_cluster.features.state.routes import States
 from durable_streams_cluster.http_api import caching, fanout, pages, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.auth import Visitors
-from durable_streams_cluster.http_api.extensions import Api, Request
+from durable_streams_cluster.http_api.extensions import HttpExtension, Request
 from durable_streams_cluster.http_api.fast_path import DECODED_HERE, ShortWay
 from durable_streams_cluster.http_api.headers import COMMON, Headers
 from durable_streams_cluster.http_api.live import LiveReads
@@ -62,7 +61,16 @@ class GatewayApp:
     """Streams over HTTP. Mountable: ``root_path`` is honoured."""
 
     def __init__(
-        self, streams: Streams, limits: Limits, clock: Clock, rng: Random, metrics: Metrics, guard: Guard | None = None
+        self,
+        streams: Streams,
+        limits: Limits,
+        clock: Clock,
+        rng: Random,
+        metrics: Metrics,
+        guard: Guard | None = None,
+        *,
+        public_url: str | None = None,
+        extensions: Sequence[HttpExtension] = (),
     ) -> None:
         """``guard`` knows who asks; None: whoever asks may do everything."""
         self._streams = streams
@@ -72,23 +80,23 @@ class GatewayApp:
         self._paths: dict[bytes, str] = {}
         self._buffered = 0
         """Bytes of request bodies held while they arrive."""
-        self.public_url: bytes | None = None
+        self._public_url = None if public_url is None else public_url.encode()
         """Scheme, host and mount point that Location uses instead of the request's own."""
         self.crowd = Crowd(limits)
         visitors = self.visitors = Visitors(guard, clock)
         self._short = ShortWay(streams, self.crowd, limits, clock, metrics, self._paths, visitors)
         self.begin = self._short.begin
         """See ``direct.Beginner``."""
-        self._states = States(streams, self.crowd)
         self.live = LiveReads(streams, self.crowd, limits, clock, rng, metrics)
         visitors.on_change(self.live.judge_again)
-        self.apis: dict[bytes, Api] = {}
-        """Others of this server, by what their paths begin with."""
+        routes = [extension(self) for extension in extensions]
+        self._apis = {prefix: api for each in routes for prefix, api in each.apis.items()}
+        self._views = {name: view for each in routes for name, view in each.views.items()}
 
     def drain(self) -> None:
         """End every live read with a control event, new ones after their first answer."""
         self.live.drain()
-        for api in self.apis.values():
+        for api in self._apis.values():
             api.drain()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -158,15 +166,13 @@ class GatewayApp:
         given = dict(scope["headers"])
         if method == "OPTIONS":
             return _preflight(given)
-        api = next((api for prefix, api in self.apis.items() if (raw + b"/").startswith(prefix)), None)
+        api = next((api for prefix, api in self._apis.items() if (raw + b"/").startswith(prefix)), None)
         if api is not None:
             origin = self._location(scope, given, mount, b"")
             query, raw_headers = scope["query_string"], scope["headers"]
             return await api.serve(Request(method, raw, query, raw_headers, origin, scope, receive, send))
         if raw in (b"/", b"") and method in ("GET", "HEAD"):
             return _welcome(given.get(b"host", b"127.0.0.1:4437") + mount)
-        if (raw + b"/").startswith((paths.PROXY, paths.ROUTES)):
-            return responses.problem(404, "not_found", "there is no proxy here: it takes the setting proxy.secret")
         return responses.problem(404, "not_found", "nothing is here: streams are at /v1/stream/<path>")
 
     def _learn(self, raw: bytes) -> str:
@@ -179,8 +185,8 @@ class GatewayApp:
         return path
 
     def _location(self, scope: Scope, headers: Headers, mount: bytes, target: bytes) -> bytes:
-        if self.public_url is not None:
-            return self.public_url + target
+        if self._public_url is not None:
+            return self._public_url + target
         scheme: str = scope.get("scheme", "http")
         host = headers.get(b"host", b"")
         return b"".join((scheme.encode(), b"://", host, mount, target) if host else (mount, target))
@@ -206,7 +212,7 @@ class GatewayApp:
         self, path: str, headers: Headers, receive: Receive, root: bytes, location: bytes, who: Principal
     ) -> Response:
         body = await self.body(headers, receive, who)
-        roots = [root] if self.public_url is None else [root, unquote_to_bytes(urlsplit(self.public_url).path)]
+        roots = [root] if self._public_url is None else [root, unquote_to_bytes(urlsplit(self._public_url).path)]
         fork = requests.decode_fork(headers, roots, self._limits)
         if fork is not None:
             who.check("read", fork.source)
@@ -333,8 +339,10 @@ class GatewayApp:
             return await self.live.long_poll(path, request, client[0] if client else "", receive)
         if request.live is Live.SSE:
             return await self.live.sse(path, request, receive, send, fanout.offered(scope))
-        if request.folded:
-            return await self._states.read(path, request)
+        if request.view is not None:
+            if request.view not in self._views:
+                raise BadRequest("view", f"is unknown; available views: {', '.join(self._views) or 'none'}")
+            return await self._views[request.view](path, request)
         return await self._short.read(path, request)
 
 

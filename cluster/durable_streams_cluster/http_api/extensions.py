@@ -1,9 +1,12 @@
 """What other APIs of this server are handed, and what they may ask of the gateway that they are behind."""
 
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
+from durable_streams_cluster.api.backpressure import Crowd
 from durable_streams_cluster.auth.principal import Principal
+from durable_streams_cluster.http_api.auth import Visitors
 from durable_streams_cluster.http_api.headers import Headers, RawHeaders
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
@@ -48,6 +51,9 @@ class Api(Protocol):
 class Gateway(Protocol):
     """What an API may ask for."""
 
+    crowd: Crowd
+    visitors: Visitors
+
     async def who(self, scope: Mapping[str, Any], headers: Headers) -> Principal:
         """Who asks; one more request of theirs. Raises BadRequest, Unauthenticated, Overloaded."""
         ...
@@ -77,3 +83,25 @@ class Gateway(Protocol):
     async def head(self, path: str) -> Response:
         """What is known of a stream."""
         ...
+
+
+ReadView = Callable[[str, ReadRequest], Awaitable[Response]]
+"""The handler of ``GET <stream>?view=NAME``. It receives the stream path and a request that is already authorized."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class HttpRoutes:
+    """The routes that one extension adds to the application.
+
+    Attributes:
+        apis: Sub-APIs, by path prefix.
+        views: Read views, by the value of the ``view`` query parameter.
+
+    """
+
+    apis: Mapping[bytes, Api] = field(default_factory=dict)
+    views: Mapping[str, ReadView] = field(default_factory=dict)
+
+
+HttpExtension = Callable[[Gateway], HttpRoutes]
+"""A factory of routes. The application calls it once, with itself, because the handlers call back into it."""

@@ -232,7 +232,7 @@ class ShortWay:
             asked = requests.decode_read(scope["query_string"], headers, who)
         except (BadRequest, ClusterError):
             return None  # There it is told what is wrong with it.
-        return _Reading(path, asked) if asked.live is Live.NO and not asked.folded else None
+        return _Reading(path, asked) if asked.live is Live.NO and asked.view is None else None
 
     async def _read_and_answer(self, request: Direct, reading: _Reading) -> None:
         path, asked = reading

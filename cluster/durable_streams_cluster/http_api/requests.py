@@ -50,8 +50,8 @@ class ReadRequest(msgspec.Struct, frozen=True):
     cursor: str | None
     if_none_match: bytes | None
     who: Principal = ANYONE
-    folded: bool = False
-    """Not what happened, but what it came to (``states``)."""
+    view: str | None = None
+    """The name of the read view to return instead of the stream's messages (see ``extensions``)."""
     personal: bool = False
     """It says who asks, if only to somebody in front who looked: what is answered is for nobody else."""
 
@@ -166,12 +166,12 @@ def decode_read(query: bytes, headers: Headers, who: Principal = ANYONE) -> Read
         raise BadRequest("live", "must be long-poll or sse")
     if live is not Live.NO and "offset" not in given:
         raise BadRequest("offset", "is required in live modes")
-    folded = "view" in given
-    if folded and (given["view"] != "state" or live is not Live.NO):
-        raise BadRequest("view", "must be state, and is of no live mode")
+    view = given.get("view")
+    if view is not None and live is not Live.NO:
+        raise BadRequest("view", "cannot be combined with a live mode")
     at = _offset(given.get("offset"))
     personal = b"authorization" in headers or b"cookie" in headers
-    return ReadRequest(at, live, given.get("cursor"), headers.get(b"if-none-match"), who, folded, personal)
+    return ReadRequest(at, live, given.get("cursor"), headers.get(b"if-none-match"), who, view, personal)
 
 
 def decode_list(query: bytes) -> ListRequest:

@@ -8,7 +8,6 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import SystemRandom
-from typing import Any
 
 from durable_streams_client import tokens
 from durable_streams_client.errors import (
@@ -26,15 +25,13 @@ from durable_streams_cluster.common.limits import OPS_CONNECTIONS
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.features.subscriptions.routes import ControlApi
-from durable_streams_cluster.features.yjs.wiring import Yjs
+from durable_streams_cluster.features.interface import GatewayContext
 from durable_streams_cluster.gateway.broadcast import SharedWords
 from durable_streams_cluster.gateway.remote import RemoteStreams
-from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.http_api.tracing import Traced
 from durable_streams_cluster.http_server.server import HttpServer
-from durable_streams_cluster.server.optional_features import proxy
+from durable_streams_cluster.server.features import build_gateway_features
 from durable_streams_cluster.server.security import Look, Security
 from durable_streams_cluster.telemetry.health import HealthApp
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -160,14 +157,22 @@ class Gateway:
         streams = self.streams = RemoteStreams(transport, limits)
         self._security = security
         security.shown_in(self.metrics)
-        app = self.app = GatewayApp(streams, limits, clock, SystemRandom(), self.metrics, security.guard)
-        if config.public_url is not None:
-            app.public_url = config.public_url.encode()
-        app.apis[paths.CONTROL] = ControlApi(app, streams, SystemRandom())
-        self._proxy = proxy(config.proxy, app, streams, limits, clock)
-        yjs = self._yjs = Yjs(app, streams, limits, clock, SystemRandom(), self.metrics)
-        words = self._words = SharedWords(transport, yjs.rooms.hear)
-        yjs.rooms.spread = words.say
+        words = self._words = SharedWords(transport)
+        features = self._features = build_gateway_features(
+            GatewayContext(
+                config=config, streams=streams, clock=clock, rng=SystemRandom(), metrics=self.metrics, publish=words.say
+            )
+        )
+        app = self.app = GatewayApp(
+            streams,
+            limits,
+            clock,
+            SystemRandom(),
+            self.metrics,
+            security.guard,
+            public_url=config.public_url,
+            extensions=features.http,
+        )
         spans = traces(wanted=config.traces)
         served = app if spans is None else Traced(app, spans)
         http = self.http = HttpServer(
@@ -190,8 +195,8 @@ class Gateway:
         await self.http.start()
         self._looking.append(asyncio.create_task(self._reach.run(), name="reach"))
         self._looking.append(asyncio.create_task(self._security.watch(), name="security"))
-        self._looking.append(asyncio.create_task(self._words.run(), name="words"))
-        self._looking.append(asyncio.create_task(self._yjs.rooms.run(), name="rooms"))
+        self._looking.append(asyncio.create_task(self._words.run(self._features.deliver), name="words"))
+        self._looking += [asyncio.create_task(task(), name=task.__qualname__) for task in self._features.tasks]
         try:
             async with asyncio.timeout(UNSERVED_S):
                 await self._reach.found.wait()
@@ -209,13 +214,10 @@ class Gateway:
         draining = asyncio.ensure_future(self.http.drain(limit_s))
         await asyncio.sleep(0)  # As ``Serving.drain``: the port is closed before live reads end.
         self.app.drain()
-        waiting: set[asyncio.Future[Any]] = {draining}
-        if self._proxy is not None:
-            waiting.add(asyncio.ensure_future(self._proxy.finish(answers_s)))
-        await asyncio.wait(waiting, timeout=answers_s)
+        await asyncio.wait([draining, asyncio.ensure_future(self._features.drain(answers_s))], timeout=answers_s)
         for looking in self._looking:
             looking.cancel()
-        await self._yjs.aclose()
+        await self._features.aclose()
         await self.streams.aclose()
         await self._transport.aclose()
         await draining

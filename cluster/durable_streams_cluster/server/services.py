@@ -15,20 +15,15 @@ from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.metrics import Figures
 from durable_streams_cluster.driver.write_tracing import Steps
-from durable_streams_cluster.features.subscriptions.routes import ControlApi
-from durable_streams_cluster.features.subscriptions.webhooks import Webhooks
-from durable_streams_cluster.features.subscriptions.wiring import Subscribing
-from durable_streams_cluster.features.yjs.compactor import Documents
-from durable_streams_cluster.features.yjs.wiring import Yjs
+from durable_streams_cluster.features.interface import NodeContext
 from durable_streams_cluster.grpc_api.handlers import Calls
-from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.raft import Room
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.feature_level import LevelApplied
 from durable_streams_cluster.replica.identity import Place
 from durable_streams_cluster.replica.replica import Replica
-from durable_streams_cluster.server.optional_features import proxy
+from durable_streams_cluster.server.features import APPEND_VALIDATORS, build_node_features
 from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.storage import data_dir
@@ -100,27 +95,44 @@ class Serving:
             self._know_level(LevelApplied(replica.group.levels.applied))
         if calls.traces is not None:
             driver.steps = Steps(replica.group, calls.traces)
-        self.streams = LocalStreams(driver, config.limits, config.policies, calls.guard)
-        app = self.app = GatewayApp(self.streams, config.limits, clock, SystemRandom(), metrics, calls.guard)
-        if config.public_url is not None:
-            app.public_url = config.public_url.rstrip("/").encode()
-        self._proxy = proxy(config.proxy, app, self.streams, config.limits, clock)
-        yjs = self._yjs = Yjs(app, self.streams, config.limits, clock, SystemRandom(), metrics)
-        calls.spreading.join(yjs.rooms, yjs.rooms.hear)
-        yjs.rooms.spread = partial(calls.spreading.say, yjs.rooms)
-        documents = Documents(driver, yjs.merger, config.yjs_merge_after, config.limits.max_append_bytes)
-        self._webhooks = Webhooks(config.webhooks)
-        given = self._webhooks, config.limits, clock, SystemRandom(), metrics
-        public_url = f"{app.public_url.decode()}{paths.PREFIX[:-1].decode()}" if app.public_url is not None else ""
-        subscribing = Subscribing(driver, self.streams, *given, public_url)
-        app.apis[paths.CONTROL] = ControlApi(app, subscribing.controls, SystemRandom())
+        self.streams = LocalStreams(
+            driver, config.limits, config.policies, guard=calls.guard, validators=APPEND_VALIDATORS
+        )
+        features = self._features = build_node_features(
+            NodeContext(
+                config=config,
+                streams=self.streams,
+                driver=driver,
+                clock=clock,
+                rng=rng,
+                metrics=metrics,
+                publish=partial(calls.spreading.say, self),
+            )
+        )
+        calls.spreading.join(self, features.deliver)
+        app = self.app = GatewayApp(
+            self.streams,
+            config.limits,
+            clock,
+            SystemRandom(),
+            metrics,
+            calls.guard,
+            public_url=config.public_url,
+            extensions=features.http,
+        )
         self._front: Front | None = None
-        calls.attach(self.streams, app.crowd, subscribing.controls)
+        calls.attach(self.streams, app.crowd, features.controls)
         self._calls = calls
         Figures(driver, kv, clock, metrics, stored.cluster)
-        self._chores = Jobs(driver, self.streams, clock, metrics)
-        self._chores.end_live = self._end_live
-        self._chores.more = [documents.run, documents.calm, yjs.rooms.run, *subscribing.chores]
+        self._chores = Jobs(
+            driver,
+            self.streams,
+            clock,
+            metrics,
+            end_live_reads=self._end_live,
+            tasks=features.tasks,
+            leader_tasks=features.leader_tasks,
+        )
         self._jobs: asyncio.Task[None] | None = None
         self._served = False
         """Since the start, this node has shown all that was acknowledged before."""
@@ -179,8 +191,7 @@ class Serving:
             await asyncio.sleep(0)
         self.app.drain()
         self._calls.drain()
-        if self._proxy is not None:
-            ending.append(self._proxy.finish(left_s() if healthy else 0))
+        ending.append(self._features.drain(left_s() if healthy else 0))
         await asyncio.gather(*ending)
         if healthy:
             with contextlib.suppress(TimeoutError):
@@ -188,8 +199,7 @@ class Serving:
         telling.cancel()
         if self._jobs is not None:
             self._jobs.cancel()
-        await self._yjs.aclose()
-        await self._webhooks.aclose()
+        await self._features.aclose()
         await self._front.stop()
 
     def _end_live(self) -> None:

@@ -2,7 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
 
 from durable_streams_cluster.api.future import Answer
 from durable_streams_cluster.common.clock import Clock
@@ -28,19 +29,35 @@ STAMP_S = 10.0
 PER_ROUND = 500
 """Streams looked at in one round of each index: a burst of deadlines never crowds out appends."""
 
+Task = Callable[[], Coroutine[Any, Any, None]]
+
 
 class Jobs:
     """Answers operations that wait too long, and ends streams whose time is up: what nobody reads leaves the disk."""
 
-    def __init__(self, driver: Driver, streams: LocalStreams, clock: Clock, metrics: Metrics) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        streams: LocalStreams,
+        clock: Clock,
+        metrics: Metrics,
+        *,
+        end_live_reads: Callable[[], None],
+        tasks: Sequence[Task] = (),
+        leader_tasks: Sequence[Task] = (),
+    ) -> None:
+        """Create the runner; :meth:`run` starts the tasks.
+
+        ``end_live_reads`` closes all open live reads, so that their clients reconnect to another node. Each of
+        ``tasks`` runs until it is cancelled. The leader calls each of ``leader_tasks`` once per second.
+        """
         self._driver = driver
         self._streams = streams
         self._clock = clock
         self._metrics = metrics
-        self.end_live: Callable[[], None] = lambda: None
-        """Ends the live reads that are open."""
-        self.more: list[Callable[[], Awaitable[None]]] = []
-        """Other chores, each for ever."""
+        self._end_live_reads = end_live_reads
+        self._tasks = tasks
+        self._leader_tasks = (self.expire, streams.retention.round, *leader_tasks)
         self._making_way = MakingWay(driver.replica.group, driver.hand_over, clock)
         self._after: dict[bool, Due | None] = {False: None, True: None}
 
@@ -50,11 +67,9 @@ class Jobs:
         await asyncio.gather(
             self._overdue(),
             self._behind(),
-            self._every_second(self.expire),
-            self._every_second(self._streams.retention.round),
-            self._every_second(self._streams.compaction.round),
+            *map(self._every_second, self._leader_tasks),
             self._stamps(),
-            *(chore() for chore in self.more),
+            *(task() for task in self._tasks),
         )
 
     async def _stamps(self) -> None:
@@ -69,7 +84,7 @@ class Jobs:
             self._metrics.event_loop_lag_seconds.observe(max(0, self._clock.steady_ns() - due_ns) / 1e9)
             self._driver.give_up_overdue()
             if self._driver.replica.group.leaderless_ticks >= ALONE_TICKS or self._driver.removal.known:
-                self.end_live()
+                self._end_live_reads()
             self._driver.settle()
             self._driver.reclaim()
             self._driver.look()
@@ -92,9 +107,9 @@ class Jobs:
                     await self._driver.barrier()
             except (TimeoutError, ClusterError):
                 if core.leader is not None:
-                    self.end_live()
+                    self._end_live_reads()
 
-    async def _every_second(self, chore: Callable[[], Awaitable[None]]) -> None:
+    async def _every_second(self, chore: Task) -> None:
         while True:
             await asyncio.sleep(INTERVAL_S)
             if not self._driver.replica.group.can_read:

@@ -1,19 +1,16 @@
 """``api.Streams`` served here: expiry before everything, reads from the committed state, writes through the driver."""
 
 import asyncio
-from collections.abc import Generator
+from collections.abc import Callable, Generator, Sequence
 
 from durable_streams_cluster.api.future import Answer
 from durable_streams_cluster.api.interface import BadOffset, Described, From, OffsetGone, Page, ReadRejected
-from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.common.errors import StorageError, Unavailable
 from durable_streams_cluster.common.limits import MIB, RESERVED, Limits
-from durable_streams_cluster.config.prefix_policies import Policies
+from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.features.state import materialize
-from durable_streams_cluster.features.state.compactor import Compaction
 from durable_streams_cluster.service.expiry import Found, Lifetimes
 from durable_streams_cluster.service.forks import Forking
 from durable_streams_cluster.service.page_cache import PageCache, PageKey
@@ -21,7 +18,7 @@ from durable_streams_cluster.service.quotas import Quotas
 from durable_streams_cluster.service.retention import COMMAND_BYTES, Retention
 from durable_streams_cluster.streams import read as reading
 from durable_streams_cluster.streams.commands import Append, Create, Delete
-from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, is_json, media_type
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, media_type
 from durable_streams_cluster.streams.offsets import MAX_PART, Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.streams.view import Record, fitting
@@ -43,12 +40,23 @@ FIRST_RECORDS = 64
 MAKERS = 2
 """Pages that are read in slices at a time: with more, each turn of the loop would hold a slice of every one of them."""
 
+AppendValidator = Callable[[Create | Append, Policy], None]
+"""A check of a write against its stream's prefix policy. It raises ``BadRequest`` to reject the write.
+
+Validators run only for writes with a body, and only if the node has prefix policies.
+"""
+
 
 class LocalStreams:
     """See ``api.Streams``."""
 
     def __init__(
-        self, driver: Driver, limits: Limits, policies: Policies | None = None, guard: Guard | None = None
+        self,
+        driver: Driver,
+        limits: Limits,
+        policies: Policies | None = None,
+        guard: Guard | None = None,
+        validators: Sequence[AppendValidator] = (),
     ) -> None:
         """``guard`` knows how much whoever makes streams may keep; None: nobody is asked who they are."""
         self._driver = driver
@@ -56,7 +64,7 @@ class LocalStreams:
         policies = self._policies = policies or Policies({})
         self.retention = Retention(driver, policies)
         self.lifetimes = Lifetimes(driver, policies)
-        self.compaction = Compaction(driver, policies)
+        self._validators = validators
         self._forking = Forking(driver, self.lifetimes, limits.proposal_timeout_s)
         self._group = driver.replica.group
         self._view = self._group.store.committed
@@ -93,8 +101,10 @@ class LocalStreams:
         size = _held(command)
         if isinstance(command, Delete):
             return self._driver.propose(command, size)
-        if command.body and self._policies and self._policies.of(command.path).only_events:
-            _check_events(command)
+        if command.body and self._policies:
+            policy = self._policies.of(command.path)
+            for validate in self._validators:
+                validate(command, policy)
         if self._quotas is None:
             return self._driver.propose(command, size)
         try:
@@ -274,14 +284,6 @@ class LocalStreams:
 def _held(command: Create | Append | Delete) -> int:
     """Bytes of memory."""
     return COMMAND_BYTES + (0 if isinstance(command, Delete) else len(command.body))
-
-
-def _check_events(command: Create | Append) -> None:
-    if command.content_type is not None and is_json(command.content_type):
-        try:
-            materialize.check(command.body)
-        except ValueError as error:
-            raise BadRequest("body", f"holds what is no change event, which this stream only takes: {error}") from None
 
 
 def _seen(made: asyncio.Future[Page]) -> None:

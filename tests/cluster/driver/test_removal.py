@@ -199,13 +199,13 @@ def test_the_removal_of_another_one_is_nothing_to_it() -> None:
 def test_its_live_reads_end() -> None:
     async def main() -> None:
         world = await started()
-        jobs, ended = Jobs(world.driver, world.streams, world.clock, world.metrics), 0
+        ended = 0
 
         def end() -> None:
             nonlocal ended
             ended += 1
 
-        jobs.end_live = end
+        jobs = Jobs(world.driver, world.streams, world.clock, world.metrics, end_live_reads=end)
         chores = asyncio.ensure_future(jobs.run())
         await asyncio.sleep(3)
         assert ended == 0

@@ -12,10 +12,20 @@ from durable_streams_cluster.common.ids import Index
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver import driver as driver_module
 from durable_streams_cluster.service import background as jobs_module
-from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.storage.kv import Family
 from durable_streams_cluster.streams.commands import Append, Delete
-from tests.support.virtual_time_node import StallingKv, World, alive, append, content, create, settle, simulate, started
+from tests.support.virtual_time_node import (
+    StallingKv,
+    World,
+    alive,
+    append,
+    background_tasks,
+    content,
+    create,
+    settle,
+    simulate,
+    started,
+)
 
 
 class UnreadableKv(StallingKv):
@@ -107,7 +117,7 @@ def test_a_window_ends_although_an_idle_node_is_killed_again_and_again() -> None
         world = await started(kv)
         await world.streams.create(create("s", ttl_s=60))
         for _ in range(9):
-            chores = asyncio.ensure_future(Jobs(world.driver, world.streams, world.clock, world.metrics).run())
+            chores = asyncio.ensure_future(background_tasks(world).run())
             await asyncio.sleep(jobs_module.STAMP_S + 2)
             chores.cancel()
             await settle()
@@ -238,7 +248,7 @@ def test_an_expiry_index_that_cannot_be_read_ends_the_node() -> None:
 
     async def main() -> None:
         world = await started(UnreadableKv())
-        chores = asyncio.ensure_future(Jobs(world.driver, world.streams, world.clock, world.metrics).run())
+        chores = asyncio.ensure_future(background_tasks(world).run())
         world.kv.broken = True
         await asyncio.sleep(2)
         assert len(world.fatal) == 1

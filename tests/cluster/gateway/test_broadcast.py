@@ -31,8 +31,8 @@ class Nodes:
 def test_it_calls_again_and_tells_what_waited() -> None:
     async def main() -> None:
         nodes, heard = Nodes(), list[tuple[str, bytes]]()
-        words = SharedWords(nodes, lambda where, said: heard.append((where, said)))
-        running = asyncio.ensure_future(words.run())
+        words = SharedWords(nodes)
+        running = asyncio.ensure_future(words.run(lambda where, said: heard.append((where, said))))
         words.say("a", b"one")
         words.say("b", b"two")
         await asyncio.sleep(1)

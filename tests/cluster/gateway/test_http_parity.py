@@ -48,8 +48,10 @@ def test_http(path: Path) -> None:
         begun: list[Behind] = []
 
         async def start(limits: Limits) -> World:
-            begun.append(await behind_a_gateway(limits))
-            return begun[-1]
+            world = await behind_a_gateway(limits)
+            world.streams = world.gateway.streams  # type: ignore[assignment]
+            begun.append(world)
+            return world
 
         client = test_protocol_scripts.Client(runner, start)
         run_script(path, client.handle)

@@ -5,11 +5,11 @@ from typing import Any
 
 from durable_streams_cluster.api.interface import From
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.service.background import ALONE_TICKS, Jobs
+from durable_streams_cluster.service.background import ALONE_TICKS
 from durable_streams_cluster.streams.offsets import Offset
 from tests.regression.asking import close, control, data, long_poll, post, put, said, sse
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import World, settle, simulate, started
+from tests.support.virtual_time_node import World, background_tasks, settle, simulate, started
 
 
 def test_who_is_woken_asks_no_leader_and_who_waited_in_vain_does() -> None:
@@ -59,8 +59,7 @@ async def watched() -> tuple[World, asyncio.Future[None], Exchange, Exchange]:
     """A node with its chores, an SSE and a long-poll."""
     world = await started()
     await put(world, "s", "one")
-    jobs = Jobs(world.driver, world.streams, world.clock, world.metrics)
-    jobs.end_live = world.app.live.end
+    jobs = background_tasks(world)
     return world, asyncio.ensure_future(jobs.run()), await sse(world, "s"), await long_poll(world, "s")
 
 

@@ -16,17 +16,28 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.features.state.wiring import http_routes
+from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.streams.commands import Trim
 from tests.support import asgi
 from tests.support.datadriven import Command, run_script, scripts
 from tests.support.virtual_time_node import JumpingLoop, World, settle, simulate, started
 
 METHODS = {*["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH", "BREW"]}
+
+
+def build_app(world: World, public_url: str | None = None) -> GatewayApp:
+    routes = partial(http_routes, world.streams)
+    return GatewayApp(
+        world.streams, world.limits, world.clock, Random(1), world.metrics, public_url=public_url, extensions=[routes]
+    )
 
 
 class Client:
@@ -41,7 +52,9 @@ class Client:
         self._begun: dict[str, tuple[asgi.Exchange, int]] = {}
 
     async def _started(self) -> World:
-        return await self._start(self._limits)
+        world = await self._start(self._limits)
+        world.app = build_app(world)
+        return world
 
     def handle(self, command: Command) -> str:
         if command.name in METHODS:
@@ -103,7 +116,7 @@ class Client:
         return ""
 
     async def do_public(self, command: Command) -> str:
-        self._world.app.public_url = command.word().encode()
+        self._world.app = build_app(self._world, command.word())
         return ""
 
     async def do_limit(self, command: Command) -> str:

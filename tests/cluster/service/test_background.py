@@ -43,9 +43,14 @@ def test_the_live_reads_of_a_node_end_that_is_led_and_stays_behind(monkeypatch: 
         driver, leader = one_of(Membership.of(HERE, NEXT, OTHER))
         assert isinstance(leader, Leader)
         await driver.start()
-        jobs = Jobs(driver, LocalStreams(driver, Limits()), SimulatedClock(), Metrics())
         ended = list[bool]()
-        jobs.end_live = lambda: ended.append(True)
+        jobs = Jobs(
+            driver,
+            LocalStreams(driver, Limits()),
+            SimulatedClock(),
+            Metrics(),
+            end_live_reads=lambda: ended.append(True),
+        )
         running = [asyncio.ensure_future(each) for each in (jobs.run(), leader.lead())]
         await asyncio.sleep(10 * BEHIND_S)
         assert not ended

@@ -14,11 +14,21 @@ from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound, SoftDeleted
 from tests.support.fake_followers import NEXT, leading
-from tests.support.virtual_time_node import StallingKv, World, alive, append, content, create, simulate, started
+from tests.support.virtual_time_node import (
+    StallingKv,
+    World,
+    alive,
+    append,
+    background_tasks,
+    content,
+    create,
+    simulate,
+    started,
+)
 
 
 def jobs(world: World) -> Jobs:
-    return Jobs(world.driver, world.streams, world.clock, world.metrics)
+    return background_tasks(world)
 
 
 def test_reads_and_appends_renew_a_window_and_head_does_not() -> None:

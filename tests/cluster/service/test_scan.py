@@ -4,11 +4,10 @@ import asyncio
 
 from durable_streams_cluster.api.future import Answer
 from durable_streams_cluster.config.prefix_policies import parse_policies
-from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.service.scan import AT_ONCE
 from durable_streams_cluster.streams.commands import Command, Delete
-from tests.support.virtual_time_node import World, append, create, simulate, started
+from tests.support.virtual_time_node import World, append, background_tasks, create, simulate, started
 
 MANY = 5 * AT_ONCE + 1
 
@@ -56,7 +55,7 @@ def test_streams_whose_time_is_up_together_end_a_few_at_a_time() -> None:
         await asyncio.sleep(11)
         await world.streams.delete(Delete("gone"))
         watched = Watched(world)
-        await Jobs(world.driver, world.streams, world.clock, world.metrics).expire()
+        await background_tasks(world).expire()
         assert (watched.proposed, watched.most, watched.open) == (MANY, AT_ONCE, 0)
 
     simulate(main)

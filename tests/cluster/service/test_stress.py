@@ -12,12 +12,11 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.storage.kv import Family, WriteBatch
 from durable_streams_cluster.streams.commands import Delete
 from tests.support import asgi
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import StallingKv, World, settle, simulate, started
+from tests.support.virtual_time_node import StallingKv, World, background_tasks, settle, simulate, started
 
 LIMITS = replace(
     Limits(),
@@ -81,7 +80,7 @@ class Storm:
         self.kv = kv
         self.world = await started(kv, LIMITS)
         world = self.world
-        self.jobs = asyncio.ensure_future(Jobs(world.driver, world.streams, world.clock, world.metrics).run())
+        self.jobs = asyncio.ensure_future(background_tasks(world).run())
 
     async def power_cut(self) -> None:
         """The node dies while a sync is under way; of the writes that were not synced, some are lost."""

@@ -1,41 +1,40 @@
-"""Builds the whole proxy behind a gateway, and ends it."""
+"""Wiring of the proxy feature, which the ``proxy.secret`` setting enables."""
 
-from random import Random
-
-from durable_streams_cluster.api.interface import Streams
-from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.config.proxy import ProxyConfig
-from durable_streams_cluster.egress.client import HttpUpstreams, Upstreams
-from durable_streams_cluster.features.proxy.manager import Responses
-from durable_streams_cluster.features.proxy.passthrough import Routes
-from durable_streams_cluster.features.proxy.routes import ProxyApi
-from durable_streams_cluster.http_api import paths
-from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
+from durable_streams_cluster.http_api import paths, responses
+from durable_streams_cluster.http_api.extensions import HttpRoutes, Request
+from durable_streams_cluster.http_api.responses import Response
 
 
-class Proxy:
-    """See the module."""
+class _DisabledApi:
+    """A placeholder that tells clients how to enable the proxy."""
 
-    def __init__(
-        self,
-        config: ProxyConfig,
-        app: GatewayApp,
-        streams: Streams,
-        limits: Limits,
-        clock: Clock,
-        rng: Random,
-        upstreams: Upstreams | None = None,
-    ) -> None:
-        """From now on ``app`` serves its paths. ``upstreams``: of a test."""
-        self._upstreams = upstreams or HttpUpstreams(config.max_requests)
-        self._responses = Responses(config, streams, limits, clock, rng)
-        proxy = ProxyApi(config, app, self._responses, self._upstreams, clock)
-        page_bytes = app.crowd.page_bytes
-        routes = Routes(dict(config.routes), proxy, app, self._responses, streams, self._upstreams, page_bytes)
-        app.apis |= {paths.PROXY: proxy, paths.ROUTES: routes}
+    async def serve(self, request: Request) -> Response:
+        """Return 404 for every request."""
+        return responses.problem(404, "not_found", "the proxy is disabled: set proxy.secret to enable it")
 
-    async def finish(self, timeout_s: float) -> None:
-        """Let what is under way come to its end, or end it before the time is up."""
-        await self._responses.finish(timeout_s)
-        await self._upstreams.aclose()
+    def drain(self) -> None:
+        """Do nothing: no request stays open."""
+
+
+def _build(context: NodeContext | GatewayContext) -> Contribution:
+    config = context.config.proxy
+    if not config.secrets:
+        routes = HttpRoutes(apis=dict.fromkeys((paths.PROXY, paths.ROUTES), _DisabledApi()))
+        return Contribution(http=[lambda _: routes])
+    # These modules load aiohttp and ada-url, which a server without a proxy does not need.
+    from durable_streams_cluster.egress.client import HttpUpstreams
+    from durable_streams_cluster.features.proxy.service import ProxyService
+
+    proxy = ProxyService(
+        config,
+        streams=context.streams,
+        upstreams=HttpUpstreams(config.max_requests),
+        limits=context.config.limits,
+        clock=context.clock,
+        rng=context.rng,
+    )
+    return Contribution(http=[proxy.http_routes], on_drain=[proxy.finish])
+
+
+FEATURE = Feature(on_node=_build, on_gateway=_build)

@@ -1,18 +1,25 @@
-"""Builds all that subscriptions take on a node."""
+"""Wiring of the subscriptions feature."""
 
-from collections.abc import Awaitable, Callable
+from functools import partial
 from random import Random
 from typing import Protocol
 
+from durable_streams_cluster.api.interface import Controls
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
 from durable_streams_cluster.features.subscriptions import dispatcher
 from durable_streams_cluster.features.subscriptions.compactor import Abridging
 from durable_streams_cluster.features.subscriptions.handlers import Controlling
 from durable_streams_cluster.features.subscriptions.index import Subscribed
+from durable_streams_cluster.features.subscriptions.routes import ControlApi
 from durable_streams_cluster.features.subscriptions.service import Subscriptions
 from durable_streams_cluster.features.subscriptions.signing import Keyring
+from durable_streams_cluster.features.subscriptions.webhooks import Webhooks
+from durable_streams_cluster.http_api import paths
+from durable_streams_cluster.http_api.extensions import Gateway, HttpRoutes
+from durable_streams_cluster.service.background import Task
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -47,5 +54,32 @@ class Subscribing:
         self.controls = Controlling(subscriptions, keys, hooks.may_ask, limits, clock)
         abridging = Abridging(driver, subscribed)
         subscribed.on_change.append(abridging.look)
-        self.chores: list[Callable[[], Awaitable[None]]] = [subscribed.run, waker.run, abridging.run]
+        self.chores: list[Task] = [subscribed.run, waker.run, abridging.run]
         """To be run from the start of the node, each for ever."""
+
+
+def http_routes(controls: Controls, rng: Random, gateway: Gateway) -> HttpRoutes:
+    """Build the HTTP API of subscriptions."""
+    return HttpRoutes(apis={paths.CONTROL: ControlApi(gateway, controls, rng)})
+
+
+def _on_node(context: NodeContext) -> Contribution:
+    config = context.config
+    webhooks = Webhooks(config.webhooks)
+    url = "" if config.public_url is None else config.public_url + paths.PREFIX[:-1].decode()
+    parts = Subscribing(
+        context.driver, context.streams, webhooks, config.limits, context.clock, context.rng, context.metrics, url
+    )
+    return Contribution(
+        http=[partial(http_routes, parts.controls, context.rng)],
+        controls=parts.controls,
+        tasks=parts.chores,
+        on_close=[webhooks.aclose],
+    )
+
+
+def _on_gateway(context: GatewayContext) -> Contribution:
+    return Contribution(http=[partial(http_routes, context.streams, context.rng)])
+
+
+FEATURE = Feature(on_node=_on_node, on_gateway=_on_gateway)

@@ -45,8 +45,10 @@ class _Room:
 class Rooms:
     """Of one process. What is said in others has to be brought here (``hear``)."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, publish: Callable[[str, bytes], None]) -> None:
+        """Create the rooms. ``publish`` broadcasts a local update to the other processes."""
         self._clock = clock
+        self._publish = publish
         self._generation = clock.wall_ms()
         """Of offsets: those of another process, or of an earlier one, mean nothing here."""
         self._rooms: dict[str, _Room] = {}
@@ -56,12 +58,10 @@ class Rooms:
         """Bytes in all of them."""
         self._said = 0
         """Bytes ever. A room begins here, and so behind whatever was in one of its name before."""
-        self.spread: Callable[[str, bytes], None] = lambda *_: None
-        """Is given what is said here, for the other processes."""
 
     def say(self, name: str, words: bytes) -> Offset:
         """Tell everybody who is in a room, here and elsewhere."""
-        self.spread(name, words)
+        self._publish(name, words)
         return self.hear(name, words)
 
     def hear(self, name: str, words: bytes) -> Offset:

@@ -1,38 +1,42 @@
-"""Builds all that documents take behind a gateway, and ends it."""
+"""Wiring of the Yjs feature: the HTTP API and awareness everywhere, and document compaction on nodes."""
 
-from random import Random
+from dataclasses import replace
 
-from durable_streams_cluster.api.interface import Streams
-from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
 from durable_streams_cluster.features.yjs.awareness import Presence
+from durable_streams_cluster.features.yjs.compactor import Documents
 from durable_streams_cluster.features.yjs.merge_process import Merger
+from durable_streams_cluster.features.yjs.paths import LOGS
 from durable_streams_cluster.features.yjs.rooms import Rooms
 from durable_streams_cluster.features.yjs.routes import YjsApi
 from durable_streams_cluster.features.yjs.writer import Writing
 from durable_streams_cluster.http_api import paths
-from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.http_api.extensions import Gateway, HttpRoutes
 from durable_streams_cluster.http_api.live import LiveReads
-from durable_streams_cluster.telemetry.metrics import Metrics
 
 
-class Yjs:
-    """See the module."""
+def _serve_documents(context: NodeContext | GatewayContext) -> Contribution:
+    streams, limits, clock = context.streams, context.config.limits, context.clock
+    rooms = Rooms(clock, context.publish)
+    checker = Merger()
 
-    def __init__(
-        self, app: GatewayApp, streams: Streams, limits: Limits, clock: Clock, rng: Random, metrics: Metrics
-    ) -> None:
-        """From now on ``app`` serves documents."""
-        self.merger, self._checker = Merger(), Merger()
-        """Of documents, which may take a second, and of what is written."""
-        self.rooms = Rooms(clock)
-        live = LiveReads(self.rooms, app.crowd, limits, clock, rng, metrics)
-        app.visitors.on_change(live.judge_again)
-        presence = Presence(app, streams, self.rooms, live, clock)
-        writing = Writing(streams, self._checker, limits, clock)
-        app.apis[paths.YJS] = YjsApi(app, streams, writing, presence, app.crowd, limits, clock)
+    def http_routes(gateway: Gateway) -> HttpRoutes:
+        live = LiveReads(rooms, gateway.crowd, limits, clock, context.rng, context.metrics)
+        gateway.visitors.on_change(live.judge_again)
+        presence = Presence(gateway, streams, rooms, live, clock)
+        writing = Writing(streams, checker, limits, clock)
+        return HttpRoutes(apis={paths.YJS: YjsApi(gateway, streams, writing, presence, gateway.crowd, limits, clock)})
 
-    async def aclose(self) -> None:
-        """Nothing is merged any more."""
-        await self.merger.aclose()
-        await self._checker.aclose()
+    # A room's name starts with the path of its document's log.
+    return Contribution(http=[http_routes], topics={LOGS: rooms.hear}, tasks=[rooms.run], on_close=[checker.aclose])
+
+
+def _on_node(context: NodeContext) -> Contribution:
+    config, api = context.config, _serve_documents(context)
+    # Compaction has its own process: merging a document can take a second, and must not delay the checks of writes.
+    merger = Merger()
+    compactor = Documents(context.driver, merger, config.yjs_merge_after, config.limits.max_append_bytes)
+    return replace(api, tasks=[compactor.run, compactor.calm, *api.tasks], on_close=[merger.aclose, *api.on_close])
+
+
+FEATURE = Feature(on_node=_on_node, on_gateway=_serve_documents)

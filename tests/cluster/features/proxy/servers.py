@@ -12,7 +12,7 @@ from durable_streams_cluster.egress.allowlist import Target
 from durable_streams_cluster.egress.client import Reply, UpstreamError
 from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.features.proxy import signed_urls
-from durable_streams_cluster.features.proxy.wiring import Proxy
+from durable_streams_cluster.features.proxy.service import ProxyService
 from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.support import asgi
@@ -84,9 +84,23 @@ class Process:
         self, world: World, *answers: Said | UpstreamError, seed: int = 1, guard: Guard | None = None, **config: Any
     ) -> None:
         self.servers = Servers(*answers)
-        self.app = GatewayApp(world.streams, world.limits, world.clock, Random(seed), Metrics(), guard)
-        told = replace(CONFIG, **config)
-        self.proxy = Proxy(told, self.app, world.streams, world.limits, world.clock, Random(seed), self.servers)
+        self.proxy = ProxyService(
+            replace(CONFIG, **config),
+            streams=world.streams,
+            upstreams=self.servers,
+            limits=world.limits,
+            clock=world.clock,
+            rng=Random(seed),
+        )
+        self.app = GatewayApp(
+            world.streams,
+            world.limits,
+            world.clock,
+            Random(seed),
+            Metrics(),
+            guard,
+            extensions=[self.proxy.http_routes],
+        )
 
     async def ask(self, request: str) -> Exchange:
         """Send a request and wait for its whole answer."""

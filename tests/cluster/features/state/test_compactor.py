@@ -13,8 +13,11 @@ from durable_streams_client.state.events import change
 from durable_streams_cluster.api.interface import From, OffsetGone, Page
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, StorageError, StorageFull
+from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.features.state import compactor
 from durable_streams_cluster.features.state.materialize import Folded
+from durable_streams_cluster.features.state.wiring import validate_events
 from durable_streams_cluster.replica.feature_level import BASES
 from durable_streams_cluster.replica.group import Group
 from durable_streams_cluster.service import local, prefix_rewriter, scan
@@ -25,16 +28,26 @@ from durable_streams_cluster.streams.compaction import KEEPS_DELETIONS_MS
 from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended
-from tests.cluster.service.test_retention import with_policies
-from tests.support.virtual_time_node import World, append, content, create, simulate
+from tests.support.virtual_time_node import SimulatedClock, StallingKv, World, append, content, create, simulate
 
 JSON = "application/json"
 PATH = "rooms/1"
 
 
-def play(main: Callable[[World], Awaitable[None]], policy: str = "rooms/ compact-state=2KiB") -> None:
+class StateWorld(World):
+    """A node with the validator and the compactor of the state feature."""
+
+    def __init__(self, policy: str) -> None:
+        super().__init__(StallingKv(), Limits(), SimulatedClock(5_000))
+        policies = parse_policies(policy)
+        self.streams = local.LocalStreams(self.driver, self.limits, policies, guard=None, validators=[validate_events])
+        self.compactor = compactor.Compaction(self.driver, policies)
+
+
+def play(main: Callable[[StateWorld], Awaitable[None]], policy: str = "rooms/ compact-state=2KiB") -> None:
     async def run() -> None:
-        world = await with_policies(policy)
+        world = StateWorld(policy)
+        await world.driver.start()
         await world.streams.create(replace(create(PATH), content_type=JSON))
         await main(world)
 
@@ -45,23 +58,23 @@ def appended(body: bytes) -> Append:
     return replace(append(PATH, body), content_type=JSON)
 
 
-async def write(world: World, *events: Any) -> Offset:
+async def write(world: StateWorld, *events: Any) -> Offset:
     body = ",".join(map(json.dumps, events)).encode()
     outcome = await world.streams.append(appended(body))
     assert isinstance(outcome, Appended)
     return outcome.next_offset
 
 
-async def compact(world: World, after_s: float = 61) -> StreamMeta:
+async def compact(world: StateWorld, after_s: float = 61) -> StreamMeta:
     """As if so much time had passed."""
     await asyncio.sleep(after_s)
-    await world.streams.compaction.round()
+    await world.compactor.round()
     found = world.streams.lifetimes.here(PATH)
     assert isinstance(found, tuple)
     return found[1]
 
 
-async def read(world: World, at: Offset | From = From.START) -> tuple[dict[str, Any], int]:
+async def read(world: StateWorld, at: Offset | From = From.START) -> tuple[dict[str, Any], int]:
     """The rows, and of how many bytes they are made."""
     folded, size = Folded(), 0
     while True:
@@ -76,18 +89,18 @@ async def read(world: World, at: Offset | From = From.START) -> tuple[dict[str, 
             return {each["key"]: each["value"] for each in map(json.loads, folded.events())}, size
 
 
-def keys_of(world: World) -> int:
+def keys_of(world: StateWorld) -> int:
     """Records that the store holds."""
     return sum(key[15:16] == b"R" for key, _ in world.kv.scan(Family.DATA, b"S", b"T"))
 
 
-async def fill(world: World, count: int = 200) -> list[Offset]:
+async def fill(world: StateWorld, count: int = 200) -> list[Offset]:
     """Five rows, changed again and again."""
     return [await write(world, change("upsert", "t", str(n % 5), {"n": n, "x": "x" * 50})) for n in range(count)]
 
 
 def test_what_changed_since_is_left_out_and_all_go_on_from_where_they_are() -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         offsets = await fill(world)
         truth, before = await read(world)
         meta = await compact(world)
@@ -104,7 +117,7 @@ def test_what_changed_since_is_left_out_and_all_go_on_from_where_they_are() -> N
 
 
 def test_it_is_done_again_when_there_is_as_much_new(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         monkeypatch.setattr(prefix_rewriter, "PART_APPENDS", 2)
         await fill(world)
         first = await compact(world)
@@ -124,7 +137,7 @@ def test_it_is_done_again_when_there_is_as_much_new(monkeypatch: pytest.MonkeyPa
 
 
 def test_what_is_younger_than_a_minute_is_left_alone() -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         await fill(world)
         assert (await compact(world, after_s=50)).base is None
         await fill(world, 20)
@@ -136,7 +149,7 @@ def test_what_is_younger_than_a_minute_is_left_alone() -> None:
 
 
 def test_a_deletion_is_forgotten_after_a_day() -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         offsets = [await write(world, change("insert", "t", "gone", {}))]
         offsets += [await write(world, change("delete", "t", "gone")), *await fill(world)]
         await compact(world)
@@ -154,7 +167,7 @@ def test_a_deletion_is_forgotten_after_a_day() -> None:
 
 @pytest.mark.parametrize("first", ["insert", "delete"])
 def test_rows_that_come_and_go_leave_nothing_behind(first: str) -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         await write(world, change(first, "t", "1", {}))  # type: ignore[arg-type]
         await fill(world, 30)
         await compact(world)
@@ -173,22 +186,22 @@ def test_rows_that_come_and_go_leave_nothing_behind(first: str) -> None:
 
 
 def test_a_store_that_cannot_be_read_ends_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         await fill(world)
 
         def broken(*_: object) -> None:
             raise StorageError("a block is corrupt")
 
-        monkeypatch.setattr(scan.reading, "records", broken)
+        monkeypatch.setattr(scan.read, "records", broken)
         await asyncio.sleep(61)
         with pytest.raises(StorageError):
-            await world.streams.compaction.round()
+            await world.compactor.round()
 
     play(main)
 
 
 def test_a_few_rows_are_learned_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         monkeypatch.setattr(compactor, "LEARNED_BYTES", 20_000)
         for number in range(100):
             await write(world, change("insert", "t", str(number), {"x": "x" * 50}))
@@ -202,7 +215,7 @@ def test_a_few_rows_are_learned_at_a_time(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_what_is_no_event_stays() -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         await write(world, {"say": "hi"}, change("upsert", "t", "1", {"n": 0, "x": ""}))
         await fill(world)
         await compact(world)
@@ -215,7 +228,7 @@ def test_what_is_no_event_stays() -> None:
 def test_whoever_changes_the_stream_meanwhile_ends_it(
     does: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         monkeypatch.setattr(prefix_rewriter, "PART_APPENDS", 1)
         await fill(world)
         truth, _ = await read(world)
@@ -238,7 +251,7 @@ def test_whoever_changes_the_stream_meanwhile_ends_it(
         monkeypatch.setattr(world.driver, "propose", meddling)
         with caplog.at_level(logging.INFO):
             await asyncio.sleep(61)
-            await world.streams.compaction.round()
+            await world.compactor.round()
         monkeypatch.undo()
         assert "is not compacted now" in caplog.text
         if does == "deletes":
@@ -252,7 +265,7 @@ def test_whoever_changes_the_stream_meanwhile_ends_it(
 
 
 def test_a_busy_node_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         await fill(world)
         propose, refused = world.driver.propose, [3]
 
@@ -285,14 +298,14 @@ DIGITS = "1" * 5000
     ],
 )
 def test_whatever_is_in_a_stream_its_rows_stay(odd: str) -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         await fill(world)
         assert isinstance(await world.streams.append(appended(odd.encode())), Appended)
         await fill(world)
         page = await world.streams.read(PATH, From.START)
         assert isinstance(page, Page)
         assert (await compact(world)).base is not None
-        assert world.streams.compaction.puzzled == 0
+        assert world.compactor.puzzled == 0
         after = await world.streams.read(PATH, From.START)
         assert isinstance(after, Page)
         assert after.size < page.size
@@ -313,7 +326,7 @@ def rows_of(page: Page) -> dict[bytes, bytes]:
     "policy", ["* compact-state=2KiB, rooms/ event-offsets=off", "rooms/ compact-state=4MiB, rooms/1 ttl=1d"]
 )
 def test_the_longest_prefix_decides_alone(policy: str) -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         assert (await compact(world)).base is None, "it is empty"
         await fill(world)
         assert (await compact(world)).base is None
@@ -322,7 +335,7 @@ def test_the_longest_prefix_decides_alone(policy: str) -> None:
 
 
 def test_a_fork_of_it_is_trimmed_and_read_like_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         await fill(world)
         await compact(world)
         await fill(world)
@@ -345,7 +358,7 @@ def test_a_fork_of_it_is_trimmed_and_read_like_others(monkeypatch: pytest.Monkey
 
 
 def test_what_does_not_grow_is_not_looked_at_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         await write(world, change("insert", "t", "1", {"x": "x" * 5000}))
         await compact(world)
         monkeypatch.setattr(retention, "cut_by_age", None)
@@ -355,7 +368,7 @@ def test_what_does_not_grow_is_not_looked_at_again(monkeypatch: pytest.MonkeyPat
 
 
 def test_other_streams_are_left_alone() -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         await fill(world)
         assert (await compact(world)).base is None
 
@@ -363,7 +376,7 @@ def test_other_streams_are_left_alone() -> None:
 
 
 def test_nothing_happens_while_members_do_not_know_of_it() -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         await fill(world)
         world.driver.replica.group.levels.used = BASES - 1
         assert (await compact(world)).base is None
@@ -384,7 +397,7 @@ def test_nothing_happens_while_members_do_not_know_of_it() -> None:
     ],
 )
 def test_a_stream_may_take_events_only(event: Any, why: str) -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         good = change("insert", "t", "1", {}, headers={"txid": "x", "more": 1})
         before = await write(world, good, {"headers": {"control": "reset"}})
         with pytest.raises(BadRequest) as refused:
@@ -398,7 +411,7 @@ def test_a_stream_may_take_events_only(event: Any, why: str) -> None:
 
 
 def test_a_stream_that_is_forked_and_deleted_meanwhile() -> None:
-    async def main(world: World) -> None:
+    async def main(world: StateWorld) -> None:
         for turns in (0, 1, 2, 3, 5, 8, 12, 20, 40):
             path = f"rooms/{turns + 2}"
             await world.streams.create(replace(create(path), content_type=JSON))
@@ -406,12 +419,12 @@ def test_a_stream_that_is_forked_and_deleted_meanwhile() -> None:
                 event = json.dumps(change("upsert", "t", f"{number % 3}", "x" * 3_000)).encode()
                 await world.streams.append(replace(append(path, event), content_type=JSON))
             await asyncio.sleep(61)
-            compacting = asyncio.ensure_future(world.streams.compaction.round())
+            compacting = asyncio.ensure_future(world.compactor.round())
             for _ in range(turns):
                 await asyncio.sleep(0)
             await world.streams.create(replace(create(f"fork/{turns}"), content_type=None, fork=Fork(path, START, 0)))
             await world.streams.delete(Delete(path))
             await compacting
-        assert world.streams.compaction.puzzled == 0
+        assert world.compactor.puzzled == 0
 
     play(main)

@@ -1,14 +1,15 @@
 """Which request of HTTP asks subscriptions for what, and what comes back."""
 
 import json
+from functools import partial
 from random import Random
 
 import pytest
 
 from durable_streams_cluster.api.interface import Control, Controlled
 from durable_streams_cluster.auth.principal import ANYONE
-from durable_streams_cluster.features.subscriptions.routes import ControlApi
-from durable_streams_cluster.http_api import paths
+from durable_streams_cluster.features.subscriptions.wiring import http_routes
+from durable_streams_cluster.http_api.app import GatewayApp
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import World, simulate, started
 
@@ -34,7 +35,8 @@ def play(method: str, path: str, answer: Controlled | None = None) -> tuple[Cont
     async def main() -> tuple[Controls, Exchange]:
         world: World = await started()
         controls = Controls(answer or Controlled(200, b"{}"))
-        world.app.apis[paths.CONTROL] = ControlApi(world.app, controls, Random(1))
+        routes = partial(http_routes, controls, Random(1))
+        world.app = GatewayApp(world.streams, world.limits, world.clock, Random(1), world.metrics, extensions=[routes])
         made = Exchange(method, path.encode(), HEADERS, [b"{}"])
         made.begin(world.app)
         await made.finish()

@@ -5,7 +5,10 @@ from random import Random
 
 import pytest
 
-from durable_streams_cluster.features.yjs.wiring import Yjs
+from durable_streams_cluster.config.node import Config
+from durable_streams_cluster.features.interface import NodeContext
+from durable_streams_cluster.features.yjs.wiring import FEATURE
+from durable_streams_cluster.http_api.app import GatewayApp
 from tests.cluster.http_api.test_auth import Guarded
 from tests.support import asgi
 from tests.support.virtual_time_node import World, settle, simulate, started
@@ -18,7 +21,19 @@ class Documents(Guarded):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        Yjs(self.app, world.streams, world.limits, world.clock, Random(1), world.metrics)
+        context = NodeContext(
+            config=Config.of({"in-memory": True}),
+            streams=world.streams,
+            driver=world.driver,
+            clock=world.clock,
+            rng=Random(1),
+            metrics=world.metrics,
+            publish=lambda *_: None,
+        )
+        routes = FEATURE.on_node(context).http
+        self.app = GatewayApp(
+            world.streams, world.limits, world.clock, Random(1), world.metrics, self.guard, extensions=routes
+        )
 
 
 @pytest.mark.parametrize(

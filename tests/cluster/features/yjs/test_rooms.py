@@ -10,9 +10,9 @@ from durable_streams_cluster.streams.offsets import Offset
 from tests.support.virtual_time_node import SimulatedClock, simulate
 
 
-def play(main: Callable[[Rooms], Awaitable[None]]) -> None:
+def play(main: Callable[[Rooms], Awaitable[None]], publish: Callable[[str, bytes], None] = lambda *_: None) -> None:
     async def run() -> None:
-        await main(Rooms(SimulatedClock()))
+        await main(Rooms(SimulatedClock(), publish))
 
     simulate(run)
 
@@ -87,15 +87,15 @@ def test_listeners_are_told_together_and_not_too_often() -> None:
 
 
 def test_what_is_said_goes_elsewhere_and_what_is_heard_does_not() -> None:
+    told = list[tuple[str, bytes]]()
+
     async def main(rooms: Rooms) -> None:
-        told = list[tuple[str, bytes]]()
-        rooms.spread = lambda *said: told.append(said)
         rooms.say("a", b"here")
         rooms.hear("a", b"elsewhere")
         assert told == [("a", b"here")]
         assert await heard(rooms) == [b"here", b"elsewhere"]
 
-    play(main)
+    play(main, lambda *said: told.append(said))
 
 
 def test_a_room_is_bounded_and_so_are_all() -> None:

@@ -1,0 +1,105 @@
+"""The contract between the server and a feature.
+
+The server passes a context to each registered :class:`Feature` and receives a :class:`Contribution`. A feature that
+exports metrics registers its collector on ``context.metrics``.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from random import Random
+from typing import Generic, TypeVar
+
+from google.protobuf.descriptor import ServiceDescriptor
+
+from durable_streams_cluster.api.interface import Controls, Streams
+from durable_streams_cluster.common.clock import Clock
+from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.node import Config
+from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.gateway.remote import RemoteStreams
+from durable_streams_cluster.http_api.extensions import HttpExtension
+from durable_streams_cluster.service.background import Task
+from durable_streams_cluster.service.local import AppendValidator, LocalStreams
+from durable_streams_cluster.telemetry.metrics import Metrics
+
+C = TypeVar("C", Config, GatewayConfig)
+S = TypeVar("S", bound=Streams)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Context(Generic[C, S]):
+    """Dependencies that are available both on a node and on a standalone gateway.
+
+    Attributes:
+        config: The configuration of this process.
+        streams: The stream service. It performs no authorization.
+        clock: The source of wall-clock and monotonic time.
+        rng: A cryptographically secure random number generator.
+        metrics: The metrics of this process.
+        publish: Broadcast a payload on a topic to all other nodes and gateways. Messages bypass the Raft log and may be
+            lost.
+
+    """
+
+    config: C
+    streams: S
+    clock: Clock
+    rng: Random
+    metrics: Metrics
+    publish: Callable[[str, bytes], None]
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodeContext(Context[Config, LocalStreams]):
+    """Dependencies of a feature on a node that has joined its cluster."""
+
+    driver: Driver
+
+
+@dataclass(frozen=True, kw_only=True)
+class GatewayContext(Context[GatewayConfig, RemoteStreams]):
+    """Dependencies of a feature on a standalone gateway, which has no replica."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Contribution:
+    """The parts that a feature adds to one process.
+
+    Attributes:
+        http: Factories of HTTP sub-APIs and read views.
+        controls: The handler of the ``Control`` RPC. Nodes only.
+        topics: Handlers of broadcast messages from other processes, by topic prefix.
+        tasks: Coroutine functions that run from startup until they are cancelled. An exception stops a node.
+        leader_tasks: Coroutine functions that the leader calls once per second. Nodes only.
+        on_drain: Called concurrently at shutdown to finish work in flight within the given number of seconds.
+        on_close: Called in order after draining, to release resources.
+
+    """
+
+    http: Sequence[HttpExtension] = ()
+    controls: Controls | None = None
+    topics: Mapping[str, Callable[[str, bytes], object]] = field(default_factory=dict)
+    tasks: Sequence[Task] = ()
+    leader_tasks: Sequence[Task] = ()
+    on_drain: Sequence[Callable[[float], Awaitable[None]]] = ()
+    on_close: Sequence[Callable[[], Awaitable[None]]] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Feature:
+    """The entry point of a feature package.
+
+    Attributes:
+        on_node: Build the feature on a node, including an embedded one.
+        on_gateway: Build the feature on a standalone gateway.
+        append_validators: Checks that a node runs before it proposes a write. They are declared here because the stream
+            service is built before ``on_node`` is called.
+        grpc_services: The protobuf services that the feature implements. They are declared here because the gRPC
+            listener starts before the node has joined its cluster.
+
+    """
+
+    on_node: Callable[[NodeContext], Contribution]
+    on_gateway: Callable[[GatewayContext], Contribution]
+    append_validators: Sequence[AppendValidator] = ()
+    grpc_services: Sequence[ServiceDescriptor] = ()

@@ -1,0 +1,40 @@
+"""The components of an enabled proxy."""
+
+from random import Random
+
+from durable_streams_cluster.api.interface import Streams
+from durable_streams_cluster.common.clock import Clock
+from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.config.proxy import ProxyConfig
+from durable_streams_cluster.egress.client import Upstreams
+from durable_streams_cluster.features.proxy.manager import Responses
+from durable_streams_cluster.features.proxy.passthrough import Routes
+from durable_streams_cluster.features.proxy.routes import ProxyApi
+from durable_streams_cluster.http_api import paths
+from durable_streams_cluster.http_api.extensions import Gateway, HttpRoutes
+
+
+class ProxyService:
+    """The proxy of one process. It owns ``upstreams`` and closes it in :meth:`finish`."""
+
+    def __init__(
+        self, config: ProxyConfig, *, streams: Streams, upstreams: Upstreams, limits: Limits, clock: Clock, rng: Random
+    ) -> None:
+        self._config = config
+        self._streams = streams
+        self._upstreams = upstreams
+        self._clock = clock
+        self._responses = Responses(config, streams, limits, clock, rng)
+
+    def http_routes(self, gateway: Gateway) -> HttpRoutes:
+        """Build the proxy API and the pass-through routes."""
+        responses, upstreams = self._responses, self._upstreams
+        api = ProxyApi(self._config, gateway, responses, upstreams, self._clock)
+        named = dict(self._config.routes)
+        routes = Routes(named, api, gateway, responses, self._streams, upstreams, gateway.crowd.page_bytes)
+        return HttpRoutes(apis={paths.PROXY: api, paths.ROUTES: routes})
+
+    async def finish(self, timeout_s: float) -> None:
+        """Wait for responses that are being recorded, and abort the rest before ``timeout_s`` has passed."""
+        await self._responses.finish(timeout_s)
+        await self._upstreams.aclose()

@@ -1,0 +1,45 @@
+"""Wiring of the state feature: the ``state`` read view, event validation and compaction."""
+
+from functools import partial
+
+from durable_streams_cluster.api.interface import Streams
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.config.prefix_policies import Policy
+from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
+from durable_streams_cluster.features.state import materialize
+from durable_streams_cluster.features.state.compactor import Compaction
+from durable_streams_cluster.features.state.routes import States
+from durable_streams_cluster.http_api.extensions import Gateway, HttpRoutes
+from durable_streams_cluster.streams.commands import Append, Create
+from durable_streams_cluster.streams.metadata import is_json
+
+
+def http_routes(streams: Streams, gateway: Gateway) -> HttpRoutes:
+    """Build the handler of ``?view=state``."""
+    return HttpRoutes(views={"state": States(streams, gateway.crowd).read})
+
+
+def validate_events(command: Create | Append, policy: Policy) -> None:
+    """Enforce the ``only-events`` policy on a JSON body.
+
+    Raises:
+        BadRequest: A message is not a valid change event.
+
+    """
+    if policy.only_events and command.content_type is not None and is_json(command.content_type):
+        try:
+            materialize.check(command.body)
+        except ValueError as error:
+            raise BadRequest("body", f"holds what is no change event, which this stream only takes: {error}") from None
+
+
+def _on_node(context: NodeContext) -> Contribution:
+    compactor = Compaction(context.driver, context.config.policies)
+    return Contribution(http=[partial(http_routes, context.streams)], leader_tasks=[compactor.round])
+
+
+def _on_gateway(context: GatewayContext) -> Contribution:
+    return Contribution(http=[partial(http_routes, context.streams)])
+
+
+FEATURE = Feature(on_node=_on_node, on_gateway=_on_gateway, append_validators=[validate_events])
