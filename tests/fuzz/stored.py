@@ -198,7 +198,6 @@ def drawn_meta(draw: Draw) -> StreamMeta:
         producers=number(),
         expiry_due=draw.maybe(number),
         head=number(),
-        above=number(),
         freed=number(),
         max_bytes=draw.maybe(number),
         owner=draw.maybe(draw.text),

@@ -20,7 +20,7 @@ from durable_streams_cluster.raft import FEATURE_LEVEL, RaftCore, Role
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.effects import Effects
-from durable_streams_cluster.replica.feature_level import SILENT, LevelApplied
+from durable_streams_cluster.replica.feature_level import LevelApplied
 from durable_streams_cluster.replica.identity import Place
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.service.background import Jobs
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 
 WALL_START_MS = 1_750_000_000_000
 LIMITS = Limits(proposal_timeout_s=6.0, drain_timeout_s=3.0)
+NEXT_LEVEL = FEATURE_LEVEL + 1
+"""The feature level of a hypothetical next build, to which simulated nodes are upgraded."""
 UPGRADED = 0.5
 """How likely a node that ran an older build starts as one of this."""
 BACK = 0.8
@@ -298,9 +300,9 @@ class Node:
         """As the directory says."""
         self.marked = False
         """The store needs repair, says the directory."""
-        self.level = FEATURE_LEVEL
+        self.level = NEXT_LEVEL
         """Of the build that it runs."""
-        self.oldest = SILENT
+        self.oldest = FEATURE_LEVEL
         """The build that still opens the directory."""
         self.rate = 1.0
         self.hesitates = 0
@@ -332,11 +334,11 @@ class Node:
         """A process starts on what the disk holds."""
         assert self.life is None
         is_known = self.identity is not None
-        if is_known and (self.world.faults.stopped or self.oldest == FEATURE_LEVEL or self.random.random() < UPGRADED):
-            self.level = FEATURE_LEVEL
+        if is_known and (self.world.faults.stopped or self.oldest == NEXT_LEVEL or self.random.random() < UPGRADED):
+            self.level = NEXT_LEVEL
         elif is_known and self.world.mixed and self.random.random() < BACK:
-            self.world.marks["older build again"] += self.level != SILENT
-            self.level = SILENT
+            self.world.marks["older build again"] += self.level != FEATURE_LEVEL
+            self.level = FEATURE_LEVEL
         loop = self.world.loop
         life = self.life = Life(self)
         loop.call_soon(lambda: loop.create_task(life.run()), context=life.context)

@@ -15,7 +15,6 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.driver import driver
 from durable_streams_cluster.raft import FEATURE_LEVEL, Remove, Role, Settings
 from durable_streams_cluster.raft.quorum import is_majority
-from durable_streams_cluster.replica.feature_level import SILENT
 from durable_streams_cluster.streams.commands import Append, Create
 from tests.simulation.bounds import BOUNDS, set_bounds
 from tests.simulation.churn import KINDS as CHURN
@@ -26,7 +25,7 @@ from tests.simulation.elections import KINDS
 from tests.simulation.faults import Faults
 from tests.simulation.loop import VirtualLoop, context_of
 from tests.simulation.network import Network, Weather
-from tests.simulation.node import Life, Node
+from tests.simulation.node import NEXT_LEVEL, Life, Node
 from tests.simulation.notes import Editor
 from tests.simulation.observer import Observer
 from tests.simulation.rows import Scribe
@@ -107,7 +106,7 @@ class World:
         self.mixed = draw.random() < 0.4
         """Some begin with the build before this one; as they are started again, they change it."""
         for node in self.nodes if self.mixed else ():
-            node.level = draw.choice((SILENT, SILENT, FEATURE_LEVEL))
+            node.level = draw.choice((FEATURE_LEVEL, FEATURE_LEVEL, NEXT_LEVEL))
         self.spread = draw.choice((1, 4, 30, 30))
         """Of election timeouts, in ticks."""
         set_bounds(draw)
@@ -212,9 +211,9 @@ class World:
             assert node.identity.others, f"{node.name} is damaged, and knows nobody to ask"
             node.marked = True
             self.marks["damage found"] += 1
-        elif isinstance(error, FromNewerBuild) and node.level != FEATURE_LEVEL:
+        elif isinstance(error, FromNewerBuild) and node.level != NEXT_LEVEL:
             self.marks["older build refused"] += 1
-            node.oldest = FEATURE_LEVEL
+            node.oldest = NEXT_LEVEL
         elif str(error) != "the disk failed":
             self.wrong.append(f"{node.name} failed: {error}")
         self.loop.call_soon(lambda: node.life is life and self.end(node, power=True), context=self.outside)
@@ -250,7 +249,7 @@ class World:
         await self._equal()
         leader = self.leader
         if self.mixed and leader is not None and leader.life is not None:
-            self.marks["upgraded"] += leader.life.replica.group.levels.used == FEATURE_LEVEL
+            self.marks["upgraded"] += leader.life.replica.group.levels.used == NEXT_LEVEL
         await asyncio.sleep(1)
         for tail in self.tails:
             tail.finish()
@@ -282,7 +281,7 @@ class World:
         for node in self.nodes:
             node.disk.fails = False
             node.disk.bad.clear()
-            if node.life is not None and (node.life.stopping or node.level != FEATURE_LEVEL):
+            if node.life is not None and (node.life.stopping or node.level != NEXT_LEVEL):
                 self.end(node)
             self.start(node)
 

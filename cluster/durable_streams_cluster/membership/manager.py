@@ -134,7 +134,7 @@ class Belonging:
         self._named = _addresses(self._membership)
         begun, level = driver.replica.group.begun, driver.replica.group.place.level
         place = stored.cluster, stored.node, stored.incarnation, self._address
-        identity = Identity(*place, begun, self.clients, level, hears=True)
+        identity = Identity(*place, begun, self.clients, level)
         # Where they were last heard of: a membership may not say so, if there was no leader when they moved. And one
         # that joined knows of nobody else, until the log tells it: who leads may look for it where it was before.
         heard = {node: address for node, address in stored.others if node in self._named or not self._named}

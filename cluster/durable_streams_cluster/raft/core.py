@@ -40,10 +40,8 @@ from durable_streams_cluster.raft.rollback_detection import Lives
 from durable_streams_cluster.raft.state import RaftState, Role, Settings
 from durable_streams_cluster.raft.status import Follower, Status
 
-FEATURE_LEVEL = 8
-"""What this build may write into the log; an older build stops there. 2: Trim, If-Match and what a prefix gives.
-3: sessions, so that a command that is in the log twice is applied once. 4: membership.
-5: what an unsafe recovery leaves behind in the group's state. 6: owners of streams. 7: Compact."""
+FEATURE_LEVEL = 1
+"""The highest feature level that this build can apply; see ``replica.feature_level``."""
 
 
 class _HandedOver(msgspec.Struct, frozen=True):

@@ -67,7 +67,7 @@ class Applier:
         return done
 
     def _commands(self, effects: Effects, entry: Entry) -> None:
-        stamp = Stamp(entry.cluster_ms, entry.wall_ms, entry.feature_level)
+        stamp = Stamp(entry.cluster_ms, entry.wall_ms)
         did: list[Did] = []
         for run in self._runs(entry):
             command = run[0][0]

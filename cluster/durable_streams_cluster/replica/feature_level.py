@@ -1,11 +1,15 @@
-"""With which feature level a leader writes the log: one that all members know, so that they can be upgraded in turn.
+"""Feature level negotiation, which makes rolling upgrades possible.
 
-A build applies entries up to its own level and stops at a newer one (``applying``). So what a new build could write
-waits until no member runs an older one, and then for an hour more: as long, there is a way back. A cluster that begins
-has nowhere to go back to, and waits for nothing.
+Every log entry carries the feature level that is needed to apply it. A build applies entries up to its own level and
+stops at a higher one. The leader therefore raises the level it writes only after every member has reported support for
+it for one hour. During that hour the upgrade can be rolled back. A new cluster has nothing to roll back to, and starts
+at the highest level its members support.
 
-From then on there is none: an older build would change what it does not understand, and differ from the others without
-a word. It does not open the data directory any more (``storage.data_dir``), and the level never falls.
+The level never decreases. Once a level has been applied, the data directory is marked with it (``storage.data_dir``)
+and older builds refuse to open it: they would silently diverge by rewriting state that they do not understand.
+
+To add a level, increment ``raft.FEATURE_LEVEL``, propose the new commands only if ``Levels.used`` has reached it, and
+add a fixture to ``tests/compat``. A change to how an existing command is applied must depend on the entry's level.
 """
 
 from collections.abc import Iterable
@@ -14,15 +18,11 @@ import msgspec
 
 from durable_streams_cluster.common.errors import FromNewerBuild
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.streams.commands import Command, Create
 
-SILENT = 5
-"""The level of builds that do not say which they know."""
-OWNERS = 6
-"""From here on a stream can have an owner."""
-BASES = 7
-"""From here on a stream can be compacted. Level 8 is of the streams' own rules: ``commands.REACHES``."""
+MIN_FEATURE_LEVEL = 1
+"""The level that every build supports."""
 SETTLES_MS = 3_600_000
+"""The rollback window: how long all members must support a higher level before the leader uses it."""
 
 
 class LevelApplied(msgspec.Struct, frozen=True):
@@ -38,7 +38,7 @@ class Levels:
         self.own = own
         """The newest level that this build knows."""
         self.applied = applied
-        """The newest of an entry that was applied; 0: not known."""
+        """The newest of an entry that was applied; 0 before the first."""
         self.used = own
         """What it writes as a leader."""
         self._told: dict[NodeId, int] = {}
@@ -72,9 +72,3 @@ class Levels:
             self._since_ms = now_ms
         if now_ms - self._since_ms >= SETTLES_MS:
             self.used, self._since_ms = known, None
-
-    def fit(self, command: Command) -> Command:
-        """The command without what members do not know."""
-        if self.used < OWNERS and type(command) is Create and command.owner is not None:
-            return msgspec.structs.replace(command, owner=None)
-        return command

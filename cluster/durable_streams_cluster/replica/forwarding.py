@@ -100,16 +100,13 @@ class Following:
 
     def refused(self, refusal: Refused) -> list[tuple[object, Reason]]:
         """A node did not take writes; the tokens of those that are certainly not stored, and why."""
-        if refusal.incarnation not in (0, self._own.incarnation):
+        if refusal.incarnation != self._own.incarnation:
             return []  # They were an earlier life's.
         for_good = refusal.reason in (Reason.OVERLOADED, Reason.FULL)
         ended = self._own.refused(refusal.sequences, refusal.run, for_good=for_good)
-        if refusal.run in (0, self._own.run):  # Else what was left of them is behind what was given again since.
-            again = refusal.again
-            if not refusal.run:  # Older builds do not say it.
-                again = min((each for each in refusal.sequences if each in self._own), default=0)
-            if again:
-                self._own.give_again(again)
+        if refusal.run == self._own.run:  # Else what was left of them is behind what was given again since.
+            if refusal.again:
+                self._own.give_again(refusal.again)
                 if for_good:  # Nor does what is behind it find room, and it need not wait to hear that.
                     ended += self._own.refuse(grows if refusal.reason is Reason.FULL else lambda _: True)
             self._turned_away |= self._own.waits or not for_good  # with what it refused: not at once again
@@ -166,7 +163,7 @@ class Letters:
         """Take the writes of a letter, or say which are refused; ``take`` takes one, or says why not."""
         origin = forward.proposals[0].origin.incarnation
         run = self._runs.get(origin)
-        if run is None or forward.run > run.number or not forward.run:
+        if run is None or forward.run > run.number:
             run = self._runs[origin] = _Run(forward.run)
         if (forward.run, forward.number) < (run.number, run.letters):
             return []  # It came twice, or all that it has was given again since.

@@ -15,16 +15,13 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """Commands for the leader, in the order of their sequence numbers. What became of them is in the log."""
 
     proposals: tuple[Proposal, ...]
-    term: Term = Term(0)
+    term: Term
     """In which the receiver is taken to lead. If it leads in a later one, the sender will give it all of its commands
-    anew, in their order, and these may be behind others that were refused. 0: an older build's, which does not say."""
-    run: int = 0
-    """Grows each time that the sender gives anew what was refused or may be lost. 0: an older build's."""
-    number: int = 0
+    anew, in their order, and these may be behind others that were refused."""
+    run: int
+    """Grows each time that the sender gives anew what was refused or may be lost."""
+    number: int
     """Of this letter in the run, from 0 on: each is taken only behind the one before."""
-    again: bool = True
-    """For the leaders of older builds, which let others overtake what they refused unless it says that it may come
-    again. Any may: its refusal can be lost."""
 
 
 class Reason(IntEnum):
@@ -42,11 +39,11 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=21):
 
     reason: Reason
     sequences: tuple[int, ...]
-    incarnation: int = 0
-    """Of the life that forwarded them: the next one counts anew. 0: a build that does not say it."""
-    run: int = 0
+    incarnation: int
+    """Of the life that forwarded them: the next one counts anew."""
+    run: int
     """Of the letter."""
-    again: int = 0
+    again: int
     """None of that run is taken any more: the sender begins anew with the write of this number. 0: it goes on."""
 
 

@@ -133,11 +133,8 @@ class Proposals:
         applied = [number for number in self._open if not sessions.is_new(self.incarnation, number)]
         return [self._end(number) for number in applied]
 
-    def __contains__(self, sequence: int) -> bool:
-        return sequence in self._open
-
     def refused(self, sequences: Iterable[int], run: int, *, for_good: bool) -> list[Own]:
-        """Whoever was given these in a run did not take them; 0: in one of them, as an older build says it.
+        """Record that the leader rejected these proposals in the given run.
 
         Returns:
             With ``for_good``, those that are certainly in no log, and are not given again.
@@ -147,8 +144,6 @@ class Proposals:
         for each in own:
             if run in each.given:
                 each.given.remove(run)
-            elif not run and len(each.given) == 1:
-                each.given.clear()
         return [self._end(each.proposal.origin.sequence) for each in own if for_good and not each.given]
 
     def refuse(self, of: Callable[[Command], bool]) -> list[Own]:

@@ -15,7 +15,7 @@ from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.common.limits import KIB, MAX_ENTRY_BYTES, MAX_INFLIGHT_BYTES
 from durable_streams_cluster.raft import EntryKind, RaftCore, Role
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
-from durable_streams_cluster.replica.feature_level import SILENT, Levels
+from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL, Levels
 from durable_streams_cluster.replica.forwarding import Letters, by_no_leader
 from durable_streams_cluster.replica.messages import Forward, Reason, Refused
 from durable_streams_cluster.replica.proposals import Proposals, size_of
@@ -119,7 +119,7 @@ class Lead:
         While this node hands over, they wait: were they refused, and the hand-over given up, what was sent behind them
         meanwhile would overtake them.
         """
-        if self._core.role is not Role.LEADER or forward.term not in (0, self._core.term):
+        if self._core.role is not Role.LEADER or forward.term != self._core.term:
             return [by_no_leader(forward)]
         return self._letters.take(forward, self._take)
 
@@ -146,7 +146,7 @@ class Lead:
         self._time.begin_at(newest, now)
         self._term, self.since_ms = self._core.term, newest
         # Behind a snapshot nothing may be there, nor in the log of a later life: its entries were of some level.
-        unknown = SILENT if self._core.log.last else None
+        unknown = MIN_FEATURE_LEVEL if self._core.log.last else None
         self._levels.begin(last.feature_level if last is not None else unknown)
         self.look(newest)
         self._core.propose(EntryKind.NOOP, b"", newest, now.wall_ms)
@@ -230,7 +230,7 @@ class Lead:
                     prepared.append(each)  # What ends before it would be the same again, and is there already.
                     continue
                 looked_at.add(each.command.path)
-            *before, command = self.prepare(self._levels.fit(each.command))
+            *before, command = self.prepare(each.command)
             prepared += [Proposal(NOBODY, ending) for ending in before]
             prepared.append(each if command is each.command else Proposal(each.origin, command))
         data = encode_proposals(prepared)

@@ -22,7 +22,6 @@ from durable_streams_cluster.raft.membership import REMEMBERED, decode
 from durable_streams_cluster.raft.messages import entry_crc
 from durable_streams_cluster.raft.quorum import is_majority
 from durable_streams_cluster.storage import codecs, keys
-from durable_streams_cluster.storage.codecs import AppliedState
 from durable_streams_cluster.storage.kv import Family, KvView, WriteBatch
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.storage.stream_store import StreamStore
@@ -251,10 +250,7 @@ def go_on(kv: KvView, group: GroupId, held: Held, member: Member, drawn: int) ->
         elif entry.kind is EntryKind.MEMBERSHIP:
             batch.put(Family.LOG, keys.entry(group, entry.index), codecs.encode_entry(_emptied(group, entry)))
     batch.delete_range(Family.LOG, keys.entry(group, 0), keys.entry(group, applied.index + 1))
-    gate = _gate(group, applied, next(_entries(kv, group, Index(applied.index)), None))
-    batch.put(Family.LOG, keys.entry(group, gate.index), codecs.encode_entry(gate))
-    # The level, too: the entry behind the gate may be of an older one, and what leads goes by the last.
-    applied = replace(applied, group=after_loss(applied.group, drawn), level=FEATURE_LEVEL)
+    applied = replace(applied, group=after_loss(applied.group, drawn))
     former = held.membership
     gone = (*former.removed, *(each.incarnation for each in former.members if each.incarnation))
     membership = Membership((member,), gone[-REMEMBERED:])
@@ -267,18 +263,7 @@ def go_on(kv: KvView, group: GroupId, held: Held, member: Member, drawn: int) ->
 
 def _emptied(group: GroupId, entry: Entry) -> Entry:
     """An entry that does nothing, in the place of one with a membership of the old cluster."""
-    return _sealed(group, replace(entry, kind=EntryKind.NOOP, feature_level=FEATURE_LEVEL, data=b""))
-
-
-def _gate(group: GroupId, applied: AppliedState, behind: Entry | None) -> Entry:
-    """The first entry behind the cut (``behind``: the one there is), which a build without the floor does not apply.
-
-    It would read the state, and store it without the floor again.
-    """
-    if behind is None:
-        at = Term(applied.term), Index(applied.index + 1)
-        behind = Entry(*at, EntryKind.NOOP, FEATURE_LEVEL, applied.cluster_ms, 0, b"")
-    return _sealed(group, replace(behind, feature_level=FEATURE_LEVEL))
+    return _sealed(group, replace(entry, kind=EntryKind.NOOP, data=b""))
 
 
 def _sealed(group: GroupId, entry: Entry) -> Entry:

@@ -17,7 +17,7 @@ from durable_streams_cluster.common.errors import Overloaded, StorageError, Unav
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.service.expiry import Lifetimes
 from durable_streams_cluster.streams import forks, read
-from durable_streams_cluster.streams.commands import REACHES, Append, Branch, Create, Delete, Fork
+from durable_streams_cluster.streams.commands import Append, Branch, Create, Delete, Fork
 
 MOST_WAITING = 100
 """Forks that wait for their turn to be looked at."""
@@ -116,10 +116,10 @@ class Forking:
         return replace(command, branch=branch) if isinstance(command, Create) else None
 
     def _place_of(self, command: Asked) -> Fork | None:
-        """Where it begins, if that is within an append, and the cluster knows what is found."""
+        """Where it begins, if that is within an append."""
         fork = command.fork if isinstance(command, Create) else None
         within = fork is not None and fork.offset is not None and fork.sub_offset > 0
-        return fork if within and self._group.levels.applied >= REACHES else None
+        return fork if within else None
 
     def _check_time(self, since_s: float) -> None:
         if asyncio.get_running_loop().time() - since_s > self._timeout_s:

@@ -64,7 +64,7 @@ class AppliedState(msgspec.Struct, frozen=True, array_like=True):
     """The newest stamp applied."""
     group: GroupState = GroupState()
     level: int = 0
-    """The newest feature level of an entry that was applied; 0: builds before level 6 did not write it down."""
+    """The highest feature level among the applied entries; 0 before the first."""
 
 
 class Installs(msgspec.Struct, frozen=True, array_like=True):

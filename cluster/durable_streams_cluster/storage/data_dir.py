@@ -25,13 +25,11 @@ from pathlib import Path
 from typing import Final, Self
 
 from durable_streams_cluster.common.errors import CorruptData, DataDirLocked, StorageError
+from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage import io_errors
 
-FORMATS: Final = (1, 2, 3, 4)
-"""Those that this version reads; a directory begins with the first."""
-_FORMAT_OF_LEVEL: Final = ((6, 2), (7, 3), (8, 4))
-"""From which feature level on (``replica.levels``) which: a build that does not know that level would change what it
-does not understand."""
+FORMATS: Final = range(1, FEATURE_LEVEL + 1)
+"""The data formats that this build reads. A directory's format is the highest feature level applied in it."""
 
 COPY: Final = "copy"
 RESTORING: Final = "restoring"
@@ -129,7 +127,7 @@ class DataDir:
             ) from error
         if found not in FORMATS:
             raise StorageError(
-                f"{path} says data format {found!r}; this version reads {FORMATS[0]} to {FORMATS[-1]}. Nothing was "
+                f"{path} says data format {found!r}; this version reads up to {FORMATS[-1]}. Nothing was "
                 "changed. Next step: start the version of durable-streams-cluster that wrote it, or a newer one; if no "
                 "other was ever used here, the file is damaged: restore the directory from a backup; or, in a cluster, "
                 "empty the directory: it joins anew."
@@ -137,16 +135,15 @@ class DataDir:
 
 
 def know_level(directory: Path, level: int) -> None:
-    """From now on only builds open the directory that know this feature level, which was applied there.
+    """Record that ``level`` was applied in the directory, so that builds with a lower level refuse to open it.
 
     Raises:
         OSError: as the system says.
 
     """
     path = directory / "format"
-    needed = max([FORMATS[0], *(number for since, number in _FORMAT_OF_LEVEL if level >= since)])
-    if needed > int(_format_of(path.read_bytes())):
-        _write_format(path, needed)
+    if level > int(_format_of(path.read_bytes())):
+        _write_format(path, level)
 
 
 def _write_format(path: Path, number: int) -> None:

@@ -152,7 +152,7 @@ class _Stream:
             return
         if self._opens_era:
             before = self._view.group_state()
-            self._meta, after = open_era(before, self._meta, self._stamp.level)
+            self._meta, after = open_era(before, self._meta)
             self._opens_era, self._generation = False, self._meta.generation
             self._group = after if after is not before else None
         self._tail += len(body)

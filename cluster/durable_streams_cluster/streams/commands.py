@@ -13,20 +13,14 @@ import msgspec
 
 from durable_streams_cluster.streams.offsets import Offset
 
-REACHES = 8
-"""From this feature level on no two streams share a generation, it is known how far forks reach into their source, and
-a message to fork at is looked for only so long. All replicas take the step at the same entry of the log."""
-
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):
-    """What the leader put on one log entry: its times, and by which rules it is applied."""
+    """The timestamps that the leader assigned to a log entry."""
 
     cluster_ms: int
     """Cluster time: milliseconds, monotone."""
     wall_ms: int
     """Unix milliseconds."""
-    level: int
-    """The feature level (``replica.levels``)."""
 
 
 class Fork(msgspec.Struct, frozen=True, array_like=True):
@@ -41,10 +35,7 @@ class Fork(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Branch(msgspec.Struct, frozen=True, array_like=True):
-    """What a node found before it proposed a fork within an append.
-
-    A build that does not know of this looks itself, and finds the same.
-    """
+    """What a node found before it proposed a fork within an append."""
 
     stream: int
     """The source, by its number: another one may be at that path by now."""

@@ -6,15 +6,15 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.common.limits import MAX_FORK_DEPTH, MAX_FORKS_PER_STREAM
 from durable_streams_cluster.streams import compaction, json_mode, read, retention
-from durable_streams_cluster.streams.commands import REACHES, Branch, Fork
+from durable_streams_cluster.streams.commands import Branch, Fork
 from durable_streams_cluster.streams.metadata import Era, Parent, StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import ForkRefused
-from durable_streams_cluster.streams.view import DropStream, MoveExpiry, PutGroup, PutMeta, StreamView, Wake, Write
+from durable_streams_cluster.streams.view import DropStream, MoveExpiry, PutMeta, StreamView, Wake, Write
 
 OFFSET_FIELD = "Stream-Fork-Offset"
 SUB_OFFSET_FIELD = "Stream-Fork-Sub-Offset"
 MOST_STEPS = 500_000
-"""To a message within one append (``json_mode.cut_after``): up to half a second, in which nothing else is applied. Each
+"""To a message within one append (``json_mode.cutting``): up to half a second, in which nothing else is applied. Each
 of the events in 16 MiB is found: those of a hundred bytes take three."""
 
 
@@ -23,7 +23,7 @@ PAST, TOO_FAR = -1, -2
 
 
 def branch_point(
-    view: StreamView, ref: StreamRef, source: StreamMeta, fork: Fork, level: int, known: Branch | None
+    view: StreamView, ref: StreamRef, source: StreamMeta, fork: Fork, known: Branch | None
 ) -> int | ForkRefused:
     """The position (bytes) in the source's view up to which a fork inherits, or why there is none.
 
@@ -32,15 +32,14 @@ def branch_point(
     anchor = anchor_of(view, ref, source, fork)
     if not isinstance(anchor, int) or fork.sub_offset == 0:
         return anchor
-    knows = level >= REACHES  # Else older builds may find what was too far to look for.
-    if knows and known is not None and (known.stream, known.anchor) == (ref.id, anchor):
+    if known is not None and (known.stream, known.anchor) == (ref.id, anchor):
         cut = known.cut
     else:
         following = next(read.records(view, ref, source, anchor), None)
         if following is None:
             return ForkRefused(SUB_OFFSET_FIELD, "there is no data past the fork offset")
         # The append that follows, and not those that were stored together with it.
-        cut = _cut_within(following.appends[0], fork.sub_offset, is_json=source.is_json, level=level)
+        cut = json_mode.in_one_go(looking_within(following.appends[0], fork.sub_offset, is_json=source.is_json))
     if cut == PAST:
         return ForkRefused(SUB_OFFSET_FIELD, "reaches past the append that follows the fork offset")
     if cut == TOO_FAR:
@@ -80,13 +79,6 @@ def looking_within(body: bytes, count: int, *, is_json: bool) -> Generator[None,
     return PAST if cut is None else cut
 
 
-def _cut_within(body: bytes, count: int, *, is_json: bool, level: int) -> int:
-    if is_json and level < REACHES:
-        cut = json_mode.cut_after(body, count)
-        return PAST if cut is None else cut
-    return json_mode.in_one_go(looking_within(body, count, is_json=is_json))
-
-
 def parent_of(ref: StreamRef, source: StreamMeta, at: int) -> Parent | ForkRefused:
     """How a fork at ``at`` (bytes) refers to its source."""
     depth = 1 + (source.parent.depth if source.parent is not None else 0)
@@ -97,12 +89,10 @@ def parent_of(ref: StreamRef, source: StreamMeta, at: int) -> Parent | ForkRefus
     return Parent(ref=ref, path=source.path, at=at, depth=depth)
 
 
-def joined(view: StreamView, ref: StreamRef, source: StreamMeta, at: int, level: int) -> tuple[Write, ...]:
+def joined(view: StreamView, ref: StreamRef, source: StreamMeta, at: int) -> tuple[Write, ...]:
     """The writes that give a source one more fork, which begins at ``at`` (bytes)."""
     source = replace(source, forks=source.forks + 1, reach=source.reach if source.forks else 0)
-    if level < REACHES:
-        return (PutMeta(ref, replace(source, reach=-1)),)
-    if source.reach >= 0 and at > max(source.reach, source.own_start, source.head):
+    if at > max(source.reach, source.own_start, source.head):
         # The append where it begins may be stored together with later ones.
         end = at if at == source.tail else next(view.records_after(ref, at - 1, whole=True)).end
         source = replace(source, reach=end)
@@ -129,11 +119,9 @@ def remove(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[bool, li
         hidden = replace(meta, deleted=True, expiry_due=None)
         return True, [*_unschedule(ref, meta), *retention.put_freed(ref, hidden)], [Wake(meta.path)]
     writes: list[Write] = []
-    floor = view.group_state().generation_floor
     wakes = [Wake(meta.path)]
     while True:
         writes += [*_unschedule(ref, meta), *compaction.drop_all(ref, meta), DropStream(ref, meta)]
-        floor = max(floor, meta.generation)
         if meta.parent is None:
             break
         ref = meta.parent.ref
@@ -143,9 +131,6 @@ def remove(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[bool, li
             writes += retention.put_freed(ref, replace(parent, forks=parent.forks - 1))
             break
         meta = parent
-    state = view.group_state()
-    if floor > state.generation_floor:
-        writes.append(PutGroup(replace(state, generation_floor=floor)))
     return False, writes, wakes
 
 

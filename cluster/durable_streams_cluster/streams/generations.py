@@ -2,7 +2,6 @@
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams.commands import REACHES
 from durable_streams_cluster.streams.metadata import Era, StreamMeta
 from durable_streams_cluster.streams.offsets import MAX_PART
 from durable_streams_cluster.streams.view import GroupState
@@ -16,29 +15,24 @@ def opens_era(state: GroupState, meta: StreamMeta) -> bool:
     return meta.fresh or meta.generation <= state.lost_floor
 
 
-def open_era(state: GroupState, meta: StreamMeta, level: int) -> tuple[StreamMeta, GroupState]:
-    """The stream and the group when the stream gets an append that opens a new era, at a feature level.
+def open_era(state: GroupState, meta: StreamMeta) -> tuple[StreamMeta, GroupState]:
+    """Open a new era on the stream, and return the updated stream metadata and group state.
 
-    Each raises the group's floor, so that no two streams open eras (DESIGN: Offsets) of one generation: an offset of
-    one that another did not inherit never fits there.
+    Generations come from one counter per group, so no two streams open an era with the same generation. An offset of
+    one stream is therefore never valid in another that did not inherit it.
     """
-    generation = max(state.generation_floor, meta.generation, meta.above) + 1
-    # Counter-example, why it is not enough that those of forks and what has forks do, as it was before: ``a`` and ``b``
-    # open one of the same generation, ``b`` is deleted, and a fork of ``a`` is made there. Offsets of ``b`` fit it.
-    if level >= REACHES:
-        if not state.apart:
-            generation += 1  # Any stream from before may stand one above the floor.
-        state = replace(state, generation_floor=generation, apart=True)
-    elif meta.forks or meta.parent is not None:
-        state = replace(state, generation_floor=generation)
-    return replace(meta, fresh=False, eras=(*meta.eras, Era(generation, start=meta.tail))), state
+    # Unique generations for forks and their sources alone would not be enough. If ``a`` and ``b`` shared a generation,
+    # ``b`` were deleted and a fork of ``a`` were created at its path, the old offsets of ``b`` would fit the fork.
+    generation = state.generation_floor + 1
+    meta = replace(meta, fresh=False, eras=(*meta.eras, Era(generation, start=meta.tail)))
+    return meta, replace(state, generation_floor=generation)
 
 
 def after_loss(state: GroupState, drawn: int) -> GroupState:
     """The group when it goes on from one directory, and what the others had is lost (unsafe recovery).
 
-    No stream's generation is above the group's floor by more than one; what the lost ones opened is above that by less
-    than ``LOST_GENERATIONS``. Every new era is above both.
+    No stream's generation is above the group's floor; what the lost ones opened is above that by less than
+    ``LOST_GENERATIONS``. Every new era is above both.
 
     Args:
         state: as that directory has it.

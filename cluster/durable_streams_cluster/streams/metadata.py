@@ -126,8 +126,6 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
     """Where the stream's entry in the expiry index stands, if it has one (ms, of the clock its lifetime uses)."""
     head: int = 0
     """Bytes; what lies before was trimmed: nobody reads it here any more."""
-    above: int = 0
-    """The newest generation of the fork's ancestors when it was made; its own era begins above."""
     freed: int = 0
     """Bytes; own records that end here or before are gone from the store."""
     max_bytes: int | None = None
@@ -138,9 +136,8 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
     """What stands for its beginning, once it was compacted."""
     draft: Draft | None = None
     """What may become that."""
-    reach: int = -1
-    """Bytes; its forks need no own records that end behind. -1: an older build made one, and did not write it down.
-    Without forks it says nothing."""
+    reach: int = 0
+    """Position (bytes) after which no fork needs the stream's own records. Meaningless without forks."""
     gaps: tuple[Gap, ...] = ()
     """What is gone behind something that forks need."""
 

@@ -62,7 +62,7 @@ def _put_gap(ref: StreamRef, meta: StreamMeta) -> tuple[Write, ...]:
     last = meta.gaps[-1].upto if meta.gaps else 0
     after = max(meta.freed, meta.own_start, meta.reach, last)
     upto = meta.tail if meta.deleted else meta.head
-    if meta.reach < 0 or upto <= after:
+    if upto <= after:
         return (PutMeta(ref, meta),)
     if meta.gaps and after == last:
         gaps = (*meta.gaps[:-1], Gap(meta.gaps[-1].after, upto))

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from durable_streams_cluster.streams import append, compaction, expiry, forks, retention
 from durable_streams_cluster.streams.append import same_type
 from durable_streams_cluster.streams.commands import (
-    REACHES,
     Append,
     Command,
     Compact,
@@ -118,16 +117,14 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     parent: Parent | None = None
     writes: list[Write] = []
     if command.fork is not None and source is not None and source_ref is not None:
-        at = forks.branch_point(view, source_ref, source, command.fork, stamp.level, command.branch)
+        at = forks.branch_point(view, source_ref, source, command.fork, command.branch)
         made = forks.parent_of(source_ref, source, at) if isinstance(at, int) else at
         if isinstance(made, ForkRefused):
             return Applied(made)
         parent = made
-        writes += forks.joined(view, source_ref, source, parent.at, stamp.level)
+        writes += forks.joined(view, source_ref, source, parent.at)
     ttl_s, expires_at_ms = expiry.inherited(command, source)
     state = view.group_state()
-    if state.next_stream_id == 1 and stamp.level >= REACHES:
-        state = replace(state, apart=True)  # There is no stream yet.
     ref = StreamRef(view.slot_of(command.path), state.next_stream_id)
     meta = StreamMeta(
         path=command.path,
@@ -140,7 +137,6 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         ttl_s=ttl_s,
         expires_at_ms=expires_at_ms,
         parent=parent,
-        above=max(source.generation, source.above) if source is not None else 0,
         head=source.head if source is not None else 0,
         max_bytes=command.max_bytes,
         owner=command.owner,
@@ -148,7 +144,7 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     if command.body and meta.tail + len(command.body) > retention.limit(meta):
         return Applied(StreamFull(max_bytes=retention.most(meta)))
     if command.body:
-        meta, state = open_era(state, meta, stamp.level)
+        meta, state = open_era(state, meta)
         meta = replace(meta, tail=meta.tail + len(command.body))
         writes.append(PutRecord(ref, Record(meta.tail, command.body), stamp.cluster_ms))
     due = expiry.deadline(meta)

@@ -16,12 +16,10 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
 
     next_stream_id: int = 1
     generation_floor: int = 0
-    """At least the newest generation of every stream that is gone: a new era begins above it."""
+    """At least the highest generation of any stream, deleted ones included. A new era begins above it."""
     lost_floor: int = 0
     """Generations up to here may have offsets that nobody knows any more: the cluster had lost its quorum, and goes on
     from one directory (``eras.after_loss``). An era of such a generation takes no more appends."""
-    apart: bool = False
-    """No stream has a generation above the floor: so it is from feature level 8 on."""
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):

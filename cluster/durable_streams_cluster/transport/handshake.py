@@ -14,12 +14,12 @@ import msgspec
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.config.schema import parse_address
 from durable_streams_cluster.raft import Begun, EntryId
-from durable_streams_cluster.replica.feature_level import SILENT
+from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL
 
 Words = tuple[tuple[str, str], ...]
 
 CLUSTER, NODE, INCARNATION, TARGET, ADDRESS = "ds-cluster", "ds-node", "ds-incarnation", "ds-target", "ds-address"
-LIFE, CLIENTS, LANE, LEVEL, HEARS = "ds-life", "ds-clients", "ds-lane", "ds-level", "ds-hears"
+LIFE, CLIENTS, LANE, LEVEL = "ds-life", "ds-clients", "ds-lane", "ds-level"
 # What strangers say gets into logs: names are short and printable.
 _CLUSTER_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _NODE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -38,10 +38,8 @@ class Identity(msgspec.Struct, frozen=True):
     """With what its process began. None: it takes no part in anything that could be forgotten."""
     clients: str = ""
     """Where its listener for clients is, as it says: ``HOST:PORT``. Empty: it does not say."""
-    level: int = SILENT
+    level: int = MIN_FEATURE_LEVEL
     """The newest feature level that its build knows."""
-    hears: bool = False
-    """Whether its build takes what nodes tell each other beside the log (``spreading``)."""
 
 
 class Reason(Enum):
@@ -94,10 +92,7 @@ class FirstIncarnation:
 def introduce(identity: Identity, target: NodeId | None = None) -> Words:
     """Who this is and, of a dialer, whom it means to reach."""
     said: Words = (CLUSTER, identity.cluster_id), (NODE, identity.node), (INCARNATION, str(identity.incarnation))
-    if identity.level != SILENT:
-        said = (*said, (LEVEL, str(identity.level)))
-    if identity.hears:
-        said = (*said, (HEARS, "1"))
+    said = (*said, (LEVEL, str(identity.level)))
     if identity.address:
         said = (*said, (ADDRESS, identity.address))
     if identity.clients:
@@ -133,13 +128,11 @@ def judge_listener(own: Identity, target: NodeId, accept: Accept, said: Iterable
 
 
 def _identity(fields: dict[str, str]) -> Identity:
-    cluster_id, node, incarnation = (fields.get(key, "") for key in (CLUSTER, NODE, INCARNATION))
-    level = fields.get(LEVEL, str(SILENT))
+    cluster_id, node, incarnation, level = (fields.get(key, "") for key in (CLUSTER, NODE, INCARNATION, LEVEL))
     if not (is_cluster(cluster_id) and is_node(node) and all(map(_NUMBER.fullmatch, (incarnation, level)))):
         raise Refused(Reason.MALFORMED, "the greeting names no replica")
     address, clients = (_address(fields.get(key, "")) for key in (ADDRESS, CLIENTS))
-    begun, hears = _begun(fields), fields.get(HEARS) == "1"
-    return Identity(cluster_id, NodeId(node), int(incarnation), address, begun, clients, int(level), hears)
+    return Identity(cluster_id, NodeId(node), int(incarnation), address, _begun(fields), clients, int(level))
 
 
 def _address(text: str) -> str:

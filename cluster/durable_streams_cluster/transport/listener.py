@@ -99,11 +99,6 @@ class Listener:
         """Where clients reach those whose streams are open here, as they say."""
         return {sender.node: sender.clients for sender, _ in self._streams.values() if sender.clients}
 
-    @property
-    def hearing(self) -> set[NodeId]:
-        """Those of them that take what is said beside the log."""
-        return {sender.node for sender, _ in self._streams.values() if sender.hears}
-
     async def start(self) -> None:
         """Bind and serve. Raises ConfigError when the address cannot be had."""
         sockets = await listen("peer", self._address.host, self._address.port, lambda _: None)

@@ -255,9 +255,8 @@ class Peers:
 
     def tell_all(self, payload: bytes) -> None:
         """See ``spreading.Others``. Raft's messages come first: a peer for which much waits is left out."""
-        for node in self._listener.hearing:
-            dialer = self._dialers.get((node, Lane.RAFT))
-            if dialer is not None and dialer.connected and dialer.queued_bytes < WORDS_BEHIND:
+        for (_, lane), dialer in self._dialers.items():
+            if lane is Lane.RAFT and dialer.connected and dialer.queued_bytes < WORDS_BEHIND:
                 dialer.send(payload, Kind.RAFT)
 
     def readdress(self, node: NodeId, address: Address) -> None:

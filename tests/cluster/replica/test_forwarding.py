@@ -112,11 +112,16 @@ def test_nothing_small_overtakes_what_found_no_room(monkeypatch: pytest.MonkeyPa
     middle of it, and refused the large ones in front of them: given again, they came behind."""
     monkeypatch.setattr(proposer, "MAX_INFLIGHT_BYTES", 6_000)
     trio = Trio().boot()
+    term = trio.leader.replica.group.core.term
     sizes = (3_000, 3_000, 10, 3_000, 10)
     letter = tuple(Proposal(Origin(77, number), append("s", bytes(size))) for number, size in enumerate(sizes, 1))
-    assert refused(trio.leader.replica.group.lead.take(Forward(letter))) == [(Reason.OVERLOADED, (2, 3, 4, 5))]
+    assert refused(trio.leader.replica.group.lead.take(Forward(letter, term, 1, 0))) == [
+        (Reason.OVERLOADED, (2, 3, 4, 5))
+    ]
     trio.settle()
-    assert refused(trio.leader.replica.group.lead.take(Forward(letter[1:]))) == [(Reason.OVERLOADED, (4, 5))]
+    assert refused(trio.leader.replica.group.lead.take(Forward(letter[1:], term, 2, 0))) == [
+        (Reason.OVERLOADED, (4, 5))
+    ]
 
 
 def carried(trio: Trio, sender: str, effects: Effects) -> None:
@@ -167,11 +172,12 @@ def test_nothing_is_taken_behind_a_letter_that_was_dropped() -> None:
 
 def test_nothing_is_taken_behind_a_letter_that_found_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer, "MAX_INFLIGHT_BYTES", 6_000)
-    leader = Trio().boot().leader.replica.group.lead
+    group = Trio().boot().leader.replica.group
+    leader = group.lead
     small, large = (Proposal(Origin(77, number), append("s", bytes(size))) for number, size in enumerate((0, 9_000), 1))
 
     def letter(proposal: Proposal, run: int, number: int) -> Forward:
-        return Forward((proposal,), Term(0), run, number)
+        return Forward((proposal,), group.core.term, run, number)
 
     assert not leader.take(letter(small, 1, 0))
     assert refused(leader.take(letter(large, 2, 0))) == [(Reason.OVERLOADED, (2,))]
@@ -247,8 +253,8 @@ def test_what_was_sent_to_a_leader_of_another_term_is_not_taken() -> None:
     """It may be behind what that one refused; whoever sent it gives all of it to the leader of this term."""
     leader = Trio().boot().leader.replica.group
     letter = (Proposal(Origin(77, 1), append("s", b"x")),)
-    assert refused(leader.lead.take(Forward(letter, Term(leader.core.term + 1)))) == [(Reason.NOT_LEADER, (1,))]
-    assert not leader.lead.take(Forward(letter, leader.core.term))
+    assert refused(leader.lead.take(Forward(letter, Term(leader.core.term + 1), 1, 0))) == [(Reason.NOT_LEADER, (1,))]
+    assert not leader.lead.take(Forward(letter, leader.core.term, 1, 0))
 
 
 def test_a_question_is_asked_again_though_writes_are_answered() -> None:
@@ -292,10 +298,10 @@ def test_what_an_earlier_life_is_told_is_nothing_to_this_one() -> None:
     earlier = Follower(life=8)
     earlier.replica.read(Barrier("read", 0))
     (before,) = (each.message for each in earlier.turn().outbox if isinstance(each.message, AskRead))
-    follower.replica.deliver(LEADER, [Refused(Reason.OVERLOADED, (1,), 8), ReadAnswer(before.number, Index(0))])
+    follower.replica.deliver(LEADER, [Refused(Reason.OVERLOADED, (1,), 8, 2, 1), ReadAnswer(before.number, Index(0))])
     effects = follower.turn()
     assert (effects.refusals, follower.replica.group.pending) == ([], 2)
-    follower.replica.deliver(LEADER, [Refused(Reason.OVERLOADED, (1,), 9), ReadAnswer(question.number, Index(0))])
+    follower.replica.deliver(LEADER, [Refused(Reason.OVERLOADED, (1,), 9, 2, 1), ReadAnswer(question.number, Index(0))])
     assert follower.turn().refusals == [("mine", Reason.OVERLOADED)]
     assert not follower.replica.group.pending
 

@@ -1,22 +1,18 @@
 """Which directory a cluster goes on from when its quorum is lost, when that is refused, and what becomes of its log."""
 
-import pytest
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.errors import FromNewerBuild
 from durable_streams_cluster.common.ids import Index, NodeId, Term
-from durable_streams_cluster.raft import FEATURE_LEVEL, AddLearner, EntryId, Member, Membership, Remove
-from durable_streams_cluster.replica.proposer import HOLD_MS
+from durable_streams_cluster.raft import AddLearner, EntryId, Member, Membership, Remove
 from durable_streams_cluster.replica.replica import ONLY_GROUP
 from durable_streams_cluster.replica.unsafe_recovery import Choice, Found, Held, choose, go_on, read_data, read_log
-from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.commands import Create
 from durable_streams_cluster.streams.generations import LOST_GENERATIONS
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
 from tests.cluster.replica.harness import Node, append, create
-from tests.cluster.replica.three_replicas import NAMES, Trio
+from tests.cluster.replica.three_replicas import Trio
 
 N1, N4 = NodeId("n1"), NodeId("n4")
 CLUSTER = "c-1"
@@ -164,45 +160,6 @@ def test_an_offset_of_what_is_lost_is_gone_and_never_of_other_bytes() -> None:
     assert answer.next_offset == Offset(LOST_GENERATIONS + 3, 15)
     assert place(node, "a", lost) is read.Place.GONE
     assert place(node, "a", answer.next_offset) is read.Place.BOUNDARY
-
-
-@pytest.mark.parametrize("behind", [True, False], ids=["entries behind the cut", "none"])
-def test_a_build_that_would_forget_the_floor_applies_nothing(*, behind: bool) -> None:
-    trio = Trio().boot()
-    trio.done(create("a"))
-    trio.tick(5)
-    if behind:
-        trio.cut = {"n1"}
-        trio.nodes["n1"].propose(append("a", b"here"))
-        trio.settle()
-    node = gone_on(trio.nodes["n1"])
-    before = node.replica.group.store.applied
-    assert before.group.lost_floor > LOST_GENERATIONS
-    older = Node(node.batches, name="n1", voters=(), directory=77, level=FEATURE_LEVEL - 1)
-    with pytest.raises(FromNewerBuild, match=f"log entry {before.index + 1} needs feature level {FEATURE_LEVEL}"):
-        older.boot()
-    again = Node(older.batches, name="n1", voters=(), directory=77)
-    assert again.replica.group.store.applied == before
-    assert again.boot().content("a") == (b"here" if behind else b"")
-
-
-def test_what_the_gate_is_written_with_is_not_gone_back_from() -> None:
-    """Else an offset would fit another stream's bytes: what older levels open shares its number with others."""
-
-    class Before(Trio):
-        def _node(self, name: str, batches: list[WriteBatch] | None = None) -> Node:
-            return Node(batches, name=name, voters=NAMES, level=FEATURE_LEVEL - 1)
-
-    trio = Before().boot()
-    trio.done(create("a"))
-    trio.tick(5)
-    trio.cut = {"n1"}
-    for _ in range(3):  # The one behind the gate is the newest: by that a leader would write.
-        trio.nodes["n1"].propose(append("a", b"here"))
-        trio.settle()
-        trio.nodes["n1"].steady_ms += HOLD_MS
-    node = gone_on(trio.nodes["n1"]).boot()
-    assert node.replica.group.levels.used == FEATURE_LEVEL
 
 
 def test_a_stream_that_is_made_again_has_no_offset_of_the_one_that_is_lost() -> None:

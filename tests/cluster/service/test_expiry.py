@@ -279,7 +279,7 @@ def test_a_node_that_is_alone_comes_to_use_what_its_build_knows() -> None:
     async def main() -> None:
         world = await started()
         levels = world.driver.replica.group.levels
-        levels.used = levels.applied = levels.own - 1
+        levels.own += 1
         running = asyncio.ensure_future(jobs(world).run())
         await asyncio.sleep(SETTLES_MS / 1000 + 5)
         assert levels.used == levels.own

@@ -110,7 +110,7 @@ def test_to_ask_for_one_that_is_there_holds_up_nobody(monkeypatch: pytest.Monkey
         world = await started()
         await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
         await world.streams.create(fork(MOST_STEPS))
-        monkeypatch.setattr(forks, "_cut_within", None)  # Nobody looks for the place while all replicas wait,
+        monkeypatch.setattr(forks, "looking_within", None)  # Nobody looks for the place while all replicas wait,
         deleted, again = world.streams.delete(Delete("f")), world.streams.create(fork(MOST_STEPS))
         assert not world.streams._forking.waiting
         assert isinstance(await deleted, Deleted)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from durable_streams_cluster.common.errors import CorruptData, DataDirLocked, StorageError
+from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage import data_dir
 from durable_streams_cluster.storage.data_dir import DataDir, make_directory, write_file
 
@@ -108,17 +109,22 @@ def test_an_error_of_the_lock_names_it(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_a_newer_format_is_left_alone(tmp_path: Path) -> None:
-    (tmp_path / "format").write_text('{"format": 5}')
-    with pytest.raises(StorageError, match=r"data format 5; this version reads 1 to 4.*start the version"):
+    newer = f'{{"format": {FEATURE_LEVEL + 1}}}'
+    (tmp_path / "format").write_text(newer)
+    with pytest.raises(StorageError, match=rf"this version reads up to {FEATURE_LEVEL}.*start the version"):
         DataDir.open(tmp_path)
-    assert (tmp_path / "format").read_text() == '{"format": 5}'
+    assert (tmp_path / "format").read_text() == newer
 
 
-def test_what_was_applied_says_who_may_open_it(tmp_path: Path) -> None:
+def test_applied_level_locks_out_older_builds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     DataDir.open(tmp_path).close()
-    for level, expected in ((0, 1), (5, 1), (6, 2), (7, 3), (8, 4), (9, 4), (5, 4)):
+    newer = FEATURE_LEVEL + 1
+    for level, expected in ((0, 1), (1, 1), (newer, newer), (1, newer)):
         data_dir.know_level(tmp_path, level)
         assert json.loads((tmp_path / "format").read_text())["format"] == expected
+    with pytest.raises(StorageError, match=f"data format {newer}"):
+        DataDir.open(tmp_path)
+    monkeypatch.setattr(data_dir, "FORMATS", range(1, newer + 1))
     DataDir.open(tmp_path).close()
 
 
@@ -207,9 +213,3 @@ def test_a_file_that_a_full_disk_does_not_take_is_named(tmp_path: Path) -> None:
     (tmp_path / "x.tmp").symlink_to("/dev/full")
     with pytest.raises(OSError, match=r"No space left on device: '.*/x\.tmp'"):
         write_file(tmp_path / "x", b"content")
-
-
-def test_all_formats_that_landed_are_read() -> None:
-    """Those of builds since level 6 have the second, since 7 the third and since 8 the fourth: without, every node
-    refuses its data."""
-    assert data_dir.FORMATS == (1, 2, 3, 4)

@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.ids import GroupId
-from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage import keys, stream_store
 from durable_streams_cluster.storage.codecs import encode_meta
 from durable_streams_cluster.storage.kv import DeleteRange, Family, WriteBatch
@@ -28,7 +27,7 @@ def filled(kv: MemoryKv, random: Random) -> None:
         path = f"s{number}"
         commands = [create(path, ttl_s=60), *(append(path, b"x" * 10) for _ in range(random.randint(0, 9)))]
         for command in commands:
-            store.stage(batch, state_machine.apply(store, command, Stamp(1, 1, FEATURE_LEVEL)).writes)
+            store.stage(batch, state_machine.apply(store, command, Stamp(1, 1)).writes)
     store.finish(batch, 1, 1, 1)
     kv.write(batch)
 
@@ -96,7 +95,7 @@ def test_no_part_of_a_range_that_is_being_freed_is_deleted_again(monkeypatch: py
     store = StreamStore(kv, GROUP)
     batch = WriteBatch()
     for command in [create("s"), *(append("s", b"x" * 10) for _ in range(9))]:
-        store.stage(batch, state_machine.apply(store, command, Stamp(1, 1, FEATURE_LEVEL)).writes)
+        store.stage(batch, state_machine.apply(store, command, Stamp(1, 1)).writes)
     store.finish(batch, 1, 1, 1)
     kv.write(batch)
     store.commit()

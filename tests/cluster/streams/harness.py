@@ -13,7 +13,6 @@ Commands (words in capitals are the script's):
   ``accounts``;
 - ``batches PATH ID EPOCH FROM TO``: one byte each; ``chain FIRST NAME COUNT``: forks of forks, each with an
   append; ``unchain NAME FROM TO`` deletes them;
-- ``level N``: by which feature level commands are applied from here on;
 - ``lose drawn=N``: the group goes on from here without what others had (``eras.after_loss``);
 - ``disk``: ends the turn, and prints how many keys of each kind are stored.
 
@@ -28,7 +27,6 @@ from itertools import takewhile
 import msgspec
 
 from durable_streams_cluster.common.ids import GroupId
-from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage.kv import Family, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.storage.stream_reader import StreamReader
@@ -61,7 +59,7 @@ class Machine:
     def __init__(self, turn_length: int | None = 1) -> None:
         self.kv = MemoryKv()
         self.store = StreamStore(self.kv, GROUP)
-        self.cluster_ms, self.wall_ms, self.level = 1_000, 1_000_000, FEATURE_LEVEL
+        self.cluster_ms, self.wall_ms = 1_000, 1_000_000
         self.woken: list[str] = []
         self._turn_length = turn_length
         self._batch = WriteBatch()
@@ -84,7 +82,7 @@ class Machine:
         return run.outcomes
 
     def _stamp(self) -> c.Stamp:
-        return c.Stamp(self.cluster_ms, self.wall_ms, self.level)
+        return c.Stamp(self.cluster_ms, self.wall_ms)
 
     def _take(self, writes: tuple[Write, ...], wakes: Iterable[Wake]) -> None:
         self.store.stage(self._batch, writes)
@@ -322,10 +320,6 @@ class Script(Machine):
         self.end_turn()
         for owner, account in self.store.committed.accounts("", 100):
             yield f"{owner}: {account.streams} streams, {account.stored} bytes"
-
-    def do_level(self, command: Command) -> Iterator[str]:
-        self.level = int(command.word())
-        yield f"level={self.level}"
 
     def do_lose(self, command: Command) -> Iterator[str]:
         state = eras.after_loss(self.store.group_state(), command.number("drawn"))

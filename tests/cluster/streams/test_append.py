@@ -3,7 +3,6 @@
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.streams import commands as c
@@ -13,7 +12,7 @@ from durable_streams_cluster.streams.outcomes import Appended, Created
 from durable_streams_cluster.streams.view import PutMeta, PutRecord, Record, Wake
 from tests.cluster.streams.harness import Machine
 
-STAMP = c.Stamp(2_000, 2_000_000, FEATURE_LEVEL)
+STAMP = c.Stamp(2_000, 2_000_000)
 TEXT = "text/plain"
 
 producers = st.builds(c.Producer, id=st.sampled_from("ab"), epoch=st.integers(0, 1), seq=st.integers(0, 3))

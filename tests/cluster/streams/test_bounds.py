@@ -75,8 +75,6 @@ def test_a_message_to_fork_at_is_looked_for_only_so_long(monkeypatch: pytest.Mon
     assert isinstance(fork("near", 3), Created)
     refused = fork("far", 4)
     assert refused == ForkRefused("Stream-Fork-Sub-Offset", "lies behind too many small values within one append")
-    machine.level = c.REACHES - 1
-    assert isinstance(fork("far", 4), Created), "builds before have no bound"
 
 
 @pytest.mark.parametrize(("body", "fits"), [(b"", True), (b"x", True), (b"xx", False)])

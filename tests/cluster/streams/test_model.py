@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from durable_streams_cluster.streams import commands as c
-from durable_streams_cluster.streams.offsets import MAX_PART, START, Offset
+from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import (
     Appended,
     Created,
@@ -65,23 +65,12 @@ class Model:
 class Streams(RuleBasedStateMachine):
     """Every rule checks the answer; the invariant reads every stream from every offset it ever gave out."""
 
-    @initialize(turn_length=st.sampled_from([1, 2, 7, None]), is_new=st.booleans())
-    def begin(self, turn_length: int | None, is_new: bool) -> None:
+    @initialize(turn_length=st.sampled_from([1, 2, 7, None]))
+    def begin(self, turn_length: int | None) -> None:
         self.machine = Machine(turn_length)
-        self.is_new = is_new
-        """All of it is of the newest feature level."""
-        self.shared = 0
-        """Streams may have generations up to here in common."""
-        if not is_new:
-            self.machine.level, self.shared = c.REACHES - 1, MAX_PART
         self.streams: dict[str, Model] = {}
         self.gone: dict[str, dict[Offset, bytes]] = {}
         """Offsets of streams that were at a path before, and what stood before them."""
-
-    @rule()
-    def rise(self) -> None:
-        if self.machine.level < c.REACHES:
-            self.machine.level, self.shared = c.REACHES, self.machine.store.group_state().generation_floor + 1
 
     def stored(self, model: Model, body: bytes, offset: Offset) -> None:
         if body:
@@ -271,8 +260,7 @@ class Streams(RuleBasedStateMachine):
             gone = max(meta.freed, meta.own_start)
             if meta.forks:
                 gone = max(gone, meta.reach, *(gap.upto for gap in meta.gaps))
-            if self.is_new or not meta.forks:
-                assert gone >= (meta.tail if meta.deleted else meta.head), "what nobody needs is gone"
+            assert gone >= (meta.tail if meta.deleted else meta.head), "what nobody needs is gone"
             assert meta.tail_offset == model.tail
             if meta.deleted:
                 continue  # Nobody reads it but its forks.
@@ -297,7 +285,7 @@ class Streams(RuleBasedStateMachine):
                     own = offset in model.offsets.values()
                     assert own or self.machine.locate(path, offset) is not Place.BOUNDARY, f"{path} {offset}"
                     same = model.data[: offset.position] == before
-                    assert same or not own or offset.generation <= self.shared, f"{path} {offset} means other bytes now"
+                    assert same or not own, f"{path} {offset} means other bytes now"
 
     def teardown(self) -> None:
         if hasattr(self, "machine"):

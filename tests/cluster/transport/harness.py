@@ -67,10 +67,9 @@ class Node:
         accept: Accept | None = None,
         questions: Questions | None = None,
         certificates: Certificates | None = None,
-        hears: bool = False,
     ) -> None:
         self.id = NodeId(name)
-        self.identity = Identity(cluster, self.id, incarnation, hears=hears)
+        self.identity = Identity(cluster, self.id, incarnation)
         self.received: defaultdict[NodeId, list[bytes]] = defaultdict(list)
         self.incarnations: set[tuple[NodeId, int]] = set()
         self.lost: list[NodeId] = []

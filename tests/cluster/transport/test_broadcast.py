@@ -87,24 +87,17 @@ def test_what_cannot_be_read_hurts_nobody(caplog: pytest.LogCaptureFixture) -> N
     assert caplog.text.count("cannot be read") == 4
 
 
-def test_it_travels_beside_the_messages_of_raft_to_those_that_take_it() -> None:
+def test_broadcast_reaches_connected_peers() -> None:
     async def main() -> None:
-        one, two, older = Node("one", "two", "older"), Node("two", "one", hears=True), Node("older", "one")
+        one, two = Node("one", "two"), Node("two", "one")
         async with AsyncExitStack() as stack:
-            for node in (one, two, older):
+            for node in (one, two):
                 await node.peers.start()
                 stack.push_async_callback(node.peers.stop)
             one.peers.tell_all(b"nobody is there")
-            for node in (two, older):
-                one.dials(node)
-                node.dials(one)
-                await one.until(lambda node=node: one.is_connected(node))  # type: ignore[misc]
-                await node.until(lambda node=node: node.is_connected(one))  # type: ignore[misc]
-                node.send(one, b"a message")  # Behind what it says of itself.
-                await one.until(lambda node=node: bool(one.received[node.id]))  # type: ignore[misc]
+            one.dials(two)
+            await one.until(lambda: one.is_connected(two))
             one.peers.tell_all(b"words")
             await two.until(lambda: two.received[one.id] == [b"words"])
-            one.send(older, b"a message")
-            await older.until(lambda: older.received[one.id] == [b"a message"])
 
     run(main())

@@ -56,7 +56,7 @@ def forwards(command: Command) -> list[PeerMessage]:
     """As a follower gives them."""
     proposal = Proposal(Origin(LAST, LAST), command)
     each = MAX_ENTRY_BYTES // size_of(command)
-    return [Forward((proposal,) * each)] * (MANY // each)
+    return [Forward((proposal,) * each, Term(1), 1, 0)] * (MANY // each)
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def forwards(command: Command) -> list[PeerMessage]:
         forwards(Delete(PATH)),
         [AskRead(LAST, (PATH,) * MANY, (PATH,) * MANY)],
         [AskRead(LAST, (PATH,) * 100)] * 500,
-        [Refused(Reason.OVERLOADED, (LAST,) * 100)] * MANY,
+        [Refused(Reason.OVERLOADED, (LAST,) * 100, LAST, LAST, LAST)] * MANY,
         [ReadAnswer(LAST, Index(LAST))] * MANY,
     ],
     ids=["appends", "creates", "deletes", "one read for many", "reads", "refusals", "answers"],
@@ -87,7 +87,9 @@ def test_a_part_of_a_compacted_stream_fits_its_stream(size: int) -> None:
     """What is kept was not counted: a leader that had proposed a large part, and lost its lead, ended."""
     command = Compact(PATH, LAST, LAST, tuple(Kept(LAST, bytes(size)) for _ in range(100_000 // size or 1)))
     assert size_of(command) >= len(encode_proposals([Proposal(Origin(LAST, LAST), command)]))
-    ((_, kind, payload),) = codec.pack([Addressed(N2, GroupId(1), Forward((Proposal(Origin(1, 1), command),)))])
+    ((_, kind, payload),) = codec.pack(
+        [Addressed(N2, GroupId(1), Forward((Proposal(Origin(1, 1), command),), Term(1), 1, 0))]
+    )
     assert Outbox(kind.lane, PeerLimits()).put(payload, kind)
 
 

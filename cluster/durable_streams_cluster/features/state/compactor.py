@@ -15,7 +15,6 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.features.state.superseded import Void
-from durable_streams_cluster.replica.feature_level import BASES
 from durable_streams_cluster.service.prefix_rewriter import Beginnings
 from durable_streams_cluster.service.scan import PAUSE_S, Changed, Walk, appends, is_there
 from durable_streams_cluster.storage import keys
@@ -116,8 +115,6 @@ class Compaction:
 
     async def round(self) -> None:
         """Compact those that are due among the next ones."""
-        if self._group.levels.used < BASES:
-            return
         for number, path in enumerate(self._walk.next(), 1):
             ref = self._view.find(path)
             meta = self._view.meta(ref) if ref is not None else None

@@ -12,7 +12,6 @@ from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.features.subscriptions import model
 from durable_streams_cluster.features.subscriptions.index import Known, Subscribed
-from durable_streams_cluster.replica.feature_level import BASES
 from durable_streams_cluster.service.prefix_rewriter import Beginnings, at_the_end
 from durable_streams_cluster.service.scan import Changed, appends
 from durable_streams_cluster.streams import retention
@@ -38,7 +37,7 @@ class Abridging:
     def look(self, known: Known) -> None:
         """Something was written to a log."""
         meta = self._view.meta(known.ref)
-        if meta is None or known.made is None or not self._group.can_read or self._group.levels.used < BASES:
+        if meta is None or known.made is None or not self._group.can_read:
             return
         done, left = (meta.base.upto, meta.base.size) if meta.base is not None else (0, 0)
         if meta.tail - done >= max(WORTH, left):

@@ -13,7 +13,6 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.features.yjs.merge_process import Merger
 from durable_streams_cluster.features.yjs.paths import BINARY, LOGS, NOTHING
-from durable_streams_cluster.replica.feature_level import BASES
 from durable_streams_cluster.service.prefix_rewriter import Beginnings, at_the_end
 from durable_streams_cluster.service.retention import COMMAND_BYTES
 from durable_streams_cluster.service.scan import Changed, appends
@@ -96,7 +95,7 @@ class Documents:
     async def _look_at(self, path: str, *, calm: bool) -> None:
         ref = self._view.find(path)
         meta = self._view.meta(ref) if ref is not None else None
-        if ref is None or meta is None or meta.deleted or self._group.levels.used < BASES:
+        if ref is None or meta is None or meta.deleted:
             return
         base = meta.base
         merged, left = (base.upto, base.size) if base is not None else (0, 0)

@@ -18,7 +18,6 @@ from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.features.state import compactor
 from durable_streams_cluster.features.state.materialize import Folded
 from durable_streams_cluster.features.state.wiring import validate_events
-from durable_streams_cluster.replica.feature_level import BASES
 from durable_streams_cluster.replica.group import Group
 from durable_streams_cluster.service import local, prefix_rewriter, scan
 from durable_streams_cluster.storage.kv import Family
@@ -373,15 +372,6 @@ def test_other_streams_are_left_alone() -> None:
         assert (await compact(world)).base is None
 
     play(main, "halls/ compact-state=2KiB")
-
-
-def test_nothing_happens_while_members_do_not_know_of_it() -> None:
-    async def main(world: StateWorld) -> None:
-        await fill(world)
-        world.driver.replica.group.levels.used = BASES - 1
-        assert (await compact(world)).base is None
-
-    play(main)
 
 
 @pytest.mark.parametrize(

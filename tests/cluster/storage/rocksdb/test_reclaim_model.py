@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from durable_streams_cluster.common.ids import GroupId
-from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage import keys, stream_store
 from durable_streams_cluster.storage.kv import Delete, Deleted, Family, Put, WriteBatch
 from durable_streams_cluster.storage.rocksdb import reclaim
@@ -92,9 +91,7 @@ def test_what_is_given_back_is_never_touched_again(
     for turn in range(1, TURNS + 1):
         batch = WriteBatch()
         for _ in range(chance.random.randint(1, 8)):
-            store.stage(
-                batch, tuple(state_machine.apply(store, chance.command(), c.Stamp(turn, turn, FEATURE_LEVEL)).writes)
-            )
+            store.stage(batch, tuple(state_machine.apply(store, chance.command(), c.Stamp(turn, turn)).writes))
         store.finish(batch, turn, 1, turn)
         untouched.check(batch)
         kv.write(batch)
