@@ -1,1 +1,17 @@
-"""The grpc_api package."""
+"""The client-facing gRPC API.
+
+The listener starts before the node has joined a cluster. Until then, RPCs that need the cluster fail with UNAVAILABLE.
+
+Modules:
+    server: The listener: binding, TLS credentials and channel options.
+    auth: Per-call authentication.
+    limits: Per-call memory and time limits.
+    runner: Error mapping and metrics around each call.
+    streams_servicer, handlers: The ``Streams`` service. Its streaming RPCs are in write, follow and broadcast.
+    admin_servicer: The ``Admin`` service.
+    extensions: Services contributed by features.
+    health: The standard health service.
+    codec, errors: Conversion between protobuf and commands, outcomes and errors.
+
+May depend on ``admin`` and the packages below it, but not on ``gateway``, ``features`` or ``server``.
+"""

@@ -9,7 +9,7 @@ from grpc.aio import ServicerContext
 from durable_streams_cluster.admin.checkpoint import Read, Send
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Forbidden, Overloaded, Unauthenticated, Unavailable
-from durable_streams_cluster.grpc_api.auth import Callers
+from durable_streams_cluster.grpc_api.auth import CallerFactory
 from durable_streams_proto.v1.admin_pb2 import (
     DiagnoseReply,
     DiagnoseRequest,
@@ -25,7 +25,7 @@ _Context = ServicerContext[Any, Any]
 
 
 class Operations(Protocol):
-    """Who answers (``operating`` is the real one)."""
+    """Who answers (``AdminService`` is the real one)."""
 
     async def status(self, *, members_only: bool) -> StatusReply:
         """Who belongs, and how they are, in bounded time. Raises Unavailable: this node is of no cluster yet."""
@@ -48,7 +48,7 @@ class Operations(Protocol):
         ...
 
 
-def serve_admin(server: grpc.aio.Server, operations: Operations, callers: Callers) -> None:
+def serve_admin(server: grpc.aio.Server, operations: Operations, callers: CallerFactory) -> None:
     """Let ``server`` answer what operators ask."""
     add_AdminServicer_to_server(_Service(operations, callers), server)
 
@@ -56,7 +56,7 @@ def serve_admin(server: grpc.aio.Server, operations: Operations, callers: Caller
 class _Service(AdminServicer):
     """The generated service."""
 
-    def __init__(self, operations: Operations, callers: Callers) -> None:
+    def __init__(self, operations: Operations, callers: CallerFactory) -> None:
         self._operations = operations
         self._callers = callers
 

@@ -1,6 +1,7 @@
-"""Who makes a call over gRPC, asked anew when what was found does not hold any more: a call may last for days.
+"""Per-call authentication.
 
-What a call over gRPC shows of who makes it: a token in its metadata, and the certificate of its connection.
+Credentials are a bearer token in the call's metadata and the client certificate of its connection. A call may last for
+days, so the caller is authenticated again whenever the cached principal expires or the policy changes.
 """
 
 import asyncio
@@ -17,14 +18,17 @@ from durable_streams_cluster.auth.jwt_verifier import LEEWAY_S
 from durable_streams_cluster.auth.principal import ANYONE, Principal
 from durable_streams_cluster.common.clock import Clock
 
+AUTHORIZATION = "authorization"
+_NAMES = ("x509_common_name", "x509_subject_alternative_name")
+
 
 class Caller:
-    """Of one call."""
+    """The client of one call, authenticated on demand."""
 
     __slots__ = ("_clock", "_found", "_guard", "_shown")
 
     def __init__(self, guard: Guard | None, clock: Clock, shown: Shown) -> None:
-        """``guard``: None: nobody is asked who they are."""
+        """Pass None as ``guard`` only if authentication is disabled."""
         self._guard = guard
         self._clock = clock
         self._shown = shown
@@ -63,15 +67,11 @@ class Caller:
                 ending.cancel()
 
 
-AUTHORIZATION = "authorization"
-_NAMES = ("x509_common_name", "x509_subject_alternative_name")
-
-
-class Callers:
-    """Of one node."""
+class CallerFactory:
+    """Factory that reads a call's credentials into a :class:`Caller`."""
 
     def __init__(self, guard: Guard | None, clock: Clock) -> None:
-        """``guard``: None: nobody is asked who they are."""
+        """Pass None as ``guard`` only if authentication is disabled."""
         self._guard = guard
         self._clock = clock
 

@@ -1,4 +1,4 @@
-"""Outcomes, rejections and refusals as ``Error``: one exhaustive match each, as ``gateway.status`` for HTTP. Pure.
+"""Outcomes, rejections and refusals as ``Error``: one exhaustive match each, as ``http_api`` for HTTP. Pure.
 
 The words of the codes are those of HTTP's ``error.code``, so that one table tells users of both what they mean.
 """
@@ -36,6 +36,8 @@ from durable_streams_cluster.streams.outcomes import (
 )
 from durable_streams_proto.v1.streams_pb2 import Error
 
+NOT_JOINED = "this node is of no cluster yet; nothing was stored"
+
 STATUS: Final[Mapping["Error.Code.ValueType", str]] = {
     Error.BAD_REQUEST: "INVALID_ARGUMENT",
     Error.INVALID_JSON: "INVALID_ARGUMENT",
@@ -71,6 +73,14 @@ _BROKEN: Final[Mapping[str, "Error.Code.ValueType"]] = {
     "not_found": Error.NOT_FOUND,
 }
 """Codes of ``BadRequest``; others are BAD_REQUEST."""
+
+
+class Failed(Exception):
+    """An RPC failure that is reported to the client as the given ``Error``."""
+
+    def __init__(self, error: Error) -> None:
+        super().__init__(error.message)
+        self.error = error
 
 
 def broken(error: BadRequest) -> Error:

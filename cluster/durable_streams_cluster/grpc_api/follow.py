@@ -1,4 +1,4 @@
-"""Follow: pages as they come, to readers over gRPC. Register first, then read, then wait, as ``gateway.live``."""
+"""Follow: pages as they come, to readers over gRPC. Register first, then read, then wait, as ``http_api.live``."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -10,6 +10,7 @@ from durable_streams_cluster.api.backpressure import Crowd
 from durable_streams_cluster.api.interface import From, Page, Streams, Watch
 from durable_streams_cluster.auth.authenticator import SPREAD_S
 from durable_streams_cluster.auth.rate_limit import Usage
+from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.grpc_api.codec import page_of
@@ -30,12 +31,11 @@ MODE = "follow"
 class Follows:
     """Every Follow of this node."""
 
-    def __init__(self, limits: Limits, metrics: Metrics) -> None:
+    def __init__(self, limits: Limits, metrics: Metrics, crowd: Deferred[Crowd]) -> None:
         self._limits = limits
         self._metrics = metrics
         metrics.live_readers[MODE] = 0
-        self.crowd = Crowd(limits)
-        """Who else reads, over HTTP."""
+        self._crowd = crowd
         self.unsent_bytes = 0
         """What is being sent, and was not taken yet."""
         self._open: dict[Reader, None] = {}
@@ -78,6 +78,7 @@ class Follows:
         self,
         reader: "Reader",
         streams: Streams,
+        crowd: Crowd,
         path: str,
         at: Offset | From,
         max_bytes: int,
@@ -88,6 +89,7 @@ class Follows:
         Args:
             reader: From :meth:`reader`, of the same stream.
             streams: Where they are read.
+            crowd: The response budget shared with HTTP readers.
             path: Of the stream.
             at: Where it begins.
             max_bytes: Of one page; 0: as many as usual.
@@ -103,10 +105,10 @@ class Follows:
         before: Page | None = None
         woken = False
         while True:
-            found = await streams.read(path, at, self.crowd.page_of_at_most(max_bytes), fresh=not woken)
+            found = await streams.read(path, at, crowd.page_of_at_most(max_bytes), fresh=not woken)
             if not isinstance(found, Page):
                 return unread(found)
-            page = self.crowd.admit(found)
+            page = crowd.admit(found)
             if before is not None and page.stream != before.stream:
                 return unread(NotFound())
             news = page.records or page.closed or (page.up_to_date and not (before and before.up_to_date))
@@ -132,7 +134,8 @@ class Follows:
                 if (await asyncio.wait({sending}, timeout=min(LOOK_S, left_s)))[0]:
                     await sending
                     return True
-                left_s = 0.0 if self.crowd.is_pressed else left_s - LOOK_S
+                crowd = self._crowd.value
+                left_s = 0.0 if crowd is not None and crowd.is_pressed else left_s - LOOK_S
             return False
         finally:
             sending.cancel()

@@ -1,7 +1,8 @@
-"""Requests of the service ``Streams`` to ``api.Streams``, in the same words and with the same rules as over HTTP."""
+"""Handlers of the ``Streams`` RPCs. They apply the same validation and authorization as the HTTP API."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
 from durable_streams_cluster.api import validation
@@ -9,15 +10,15 @@ from durable_streams_cluster.api.backpressure import Crowd
 from durable_streams_cluster.api.future import Answer
 from durable_streams_cluster.api.interface import Control, Controls, Described, Page, Streams, type_of_fork
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
-from durable_streams_cluster.auth.authenticator import Guard
+from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.grpc_api import codec as wire
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.broadcast import Sharing
-from durable_streams_cluster.grpc_api.errors import rejected, unread
+from durable_streams_cluster.grpc_api.errors import NOT_JOINED, Failed, rejected, unread
 from durable_streams_cluster.grpc_api.follow import Follows
-from durable_streams_cluster.grpc_api.write import Asked, Failed, Writing
+from durable_streams_cluster.grpc_api.write import Asked, Writing
 from durable_streams_cluster.membership.topology import Whereabouts
 from durable_streams_cluster.streams.commands import Append, Command, Create, Delete
 from durable_streams_cluster.streams.outcomes import Appended, StreamClosed, TypeMismatch
@@ -30,57 +31,64 @@ if TYPE_CHECKING:
 
 DECODED_HERE = 256 * KIB
 """Bytes of a body that are decoded on the loop; a larger one is in a thread."""
-NOT_YET = "this node is of no cluster yet; nothing was stored"
 CACHED_PATHS = 10_000
 CACHED_PATH_CHARS = 256
 
 T = TypeVar("T")
 
 
-class Calls:
-    """Answers from before the node is of a cluster until it ends.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StreamsBackend:
+    """The services behind the ``Streams`` RPCs, available once the node has joined a cluster."""
 
-    Every call may raise BadRequest, ClusterError, and ``Failed`` with the reason why it was not done. Who calls is
-    asked first, before anything is looked at.
+    streams: Streams
+    crowd: Crowd
+    topology: Whereabouts
+    controls: Controls | None
+    streams_url: Callable[[], str]
+    """Return the URL prefix of streams on this node."""
+
+
+class StreamsHandlers:
+    """Handlers of the ``Streams`` RPCs, and the registry of open streaming calls.
+
+    Every handler authenticates the caller before it reads any state, and may raise ``BadRequest``, ``ClusterError`` or
+    ``Failed``.
+
+    Args:
+        backend: Resolved when the node joins a cluster. Until then, handlers that need it raise ``Unavailable``.
+        broadcaster: Carries the messages of the ``Share`` RPC.
+        limits: Request limits.
+        metrics: Receives append and reader counts.
+        traces: None if tracing is disabled.
+
     """
 
-    def __init__(self, limits: Limits, metrics: Metrics) -> None:
+    def __init__(
+        self,
+        *,
+        backend: Deferred[StreamsBackend],
+        broadcaster: Spreading,
+        limits: Limits,
+        metrics: Metrics,
+        traces: "Traces | None",
+    ) -> None:
+        self._backend = backend
+        self._broadcaster = broadcaster
         self._limits = limits
-        self.metrics = metrics
-        self._streams: Streams | None = None
-        self._controls: Controls | None = None
-        self.url = ""
-        """What URLs of streams begin with at this node."""
-        self.whereabouts: Whereabouts | None = None
-        """Whom clients may ask, once the node is of a cluster."""
-        self.traces: Traces | None = None
-        """Where traces are asked for."""
-        self.guard: Guard | None = None
-        """Knows who asks, over HTTP too. None: nobody is asked."""
+        self._metrics = metrics
+        self.traces = traces
+        self.follows = Follows(limits, metrics, backend.map(lambda joined: joined.crowd))
+        self.draining = False
+        """Whether the node is shutting down and rejects new ``Write`` calls."""
         self._paths: set[str] = set()
         self._writing: dict[Writing, None] = {}
-        self.draining = False
-        """This node goes away: it takes no more calls to write."""
-        self.follows = Follows(limits, metrics)
-        self.spreading = Spreading()
         self._sharing: dict[Sharing, None] = {}
 
-    def attach(self, streams: Streams, crowd: Crowd, controls: Controls | None) -> None:
-        """The node is of a cluster: from now on it answers."""
-        self._streams, self.follows.crowd, self._controls = streams, crowd, controls
-
-    def ask_who(self, guard: Guard) -> None:
-        """From now on, who asks has to be known to ``guard``."""
-        self.guard = guard
-        guard.on_change.append(self._judge_again)
-
-    def _judge_again(self) -> None:
-        """Calls that go on and on are made anew, and who makes them is found out."""
+    def reauthenticate(self) -> None:
+        """End all streaming calls, so that their clients reconnect and authenticate again."""
         self.follows.judge_again()
-        for writing in tuple(self._writing):
-            writing.end()
-        for sharing in tuple(self._sharing):
-            sharing.end()
+        self._end_bidirectional_calls()
 
     @property
     def max_append_bytes(self) -> int:
@@ -88,15 +96,17 @@ class Calls:
         return self._limits.max_append_bytes
 
     def drain(self) -> None:
-        """End what goes on and on, once it was told what there is to tell: its clients go on at another node."""
+        """End all streaming calls after their pending replies. Their clients continue on another node."""
         self.draining = True
         self.follows.drain()
-        if self.whereabouts is not None:
-            self.whereabouts.end()
-        for writing in tuple(self._writing):
-            writing.end()
-        for sharing in tuple(self._sharing):
-            sharing.end()
+        if self._backend.value is not None:
+            self._backend.value.topology.end()
+        self._end_bidirectional_calls()
+
+    def _end_bidirectional_calls(self) -> None:
+        calls: list[Writing | Sharing] = [*self._writing, *self._sharing]
+        for call in calls:
+            call.end()
 
     # ------------------------------------------------------------------------------------------------- one at a time
 
@@ -111,7 +121,7 @@ class Calls:
         """See streams.proto."""
         path = self._path(request.path)
         (await caller.asks()).check("read", path)
-        found = await self._door.head(path)
+        found = await self._joined.streams.head(path)
         if not isinstance(found, Described):
             raise Failed(unread(found))
         return wire.head_of(found)
@@ -121,7 +131,7 @@ class Calls:
     ) -> None:
         """See streams.proto."""
         (await caller.who()).check_gateway()
-        sharing = Sharing(self.spreading)
+        sharing = Sharing(self._broadcaster)
         self._sharing[sharing] = None
         try:
             await sharing.run(read, write)
@@ -131,12 +141,13 @@ class Calls:
     async def control(self, caller: Caller, request: pb.ControlRequest) -> pb.ControlReply:
         """See streams.proto."""
         who = await caller.asks(len(request.body))
-        if self._controls is None:
-            raise Unavailable(NOT_YET)
+        backend = self._joined
+        if backend.controls is None:
+            raise Unavailable("subscriptions are not enabled on this node")
         for_other = who.grants.is_gateway and request.HasField("asker")
-        url = request.url if request.url and who.grants.is_gateway else self.url
+        url = request.url if request.url and who.grants.is_gateway else backend.streams_url()
         may = tuple(request.asker.may) if for_other else who.grants.texts
-        told = await self._controls.control(
+        told = await backend.controls.control(
             Control(
                 *(request.operation, request.subscription, request.body, request.token, url),
                 *(may, who.owner(request.asker.owner), request.by),
@@ -148,15 +159,15 @@ class Calls:
         """See streams.proto."""
         (await caller.asks()).check_list(request.prefix)
         limit = wire.limit_of(request)
-        return wire.list_of(await self._door.list_streams(request.prefix, request.after, limit), limit)
+        return wire.list_of(await self._joined.streams.list_streams(request.prefix, request.after, limit), limit)
 
     async def read(self, caller: Caller, request: pb.ReadRequest) -> pb.Page:
         """See streams.proto."""
         path = self._path(request.path)
         (await caller.asks()).check("read", path)
-        crowd = self.follows.crowd
+        crowd = self._joined.crowd
         most = crowd.page_of_at_most(request.max_bytes)
-        found = await self._door.read(path, wire.place_of(request.offset), most)
+        found = await self._joined.streams.read(path, wire.place_of(request.offset), most)
         if not isinstance(found, Page):
             raise Failed(unread(found))
         return wire.page_of(crowd.admit(found))
@@ -170,18 +181,16 @@ class Calls:
         path = self._path(request.path)
         who = await caller.asks()
         who.check("read", path)
-        door, at = self._door, wire.place_of(request.offset)
-        with self.follows.reader(door, path, who.usage) as reader, caller.until_it_ends(who, reader.end):
-            ended = await self.follows.run(reader, door, path, at, request.max_bytes, send)
+        streams, at = self._joined.streams, wire.place_of(request.offset)
+        with self.follows.reader(streams, path, who.usage) as reader, caller.until_it_ends(who, reader.end):
+            ended = await self.follows.run(reader, streams, self._joined.crowd, path, at, request.max_bytes, send)
         if ended is not None:
             raise Failed(ended)
 
     async def nodes(self, caller: Caller, send: Callable[[pb.NodesReply], Awaitable[None]]) -> None:
         """See streams.proto."""
         await caller.asks()
-        if self.whereabouts is None:
-            raise Unavailable("this node is of no cluster yet")
-        await self.whereabouts.follow(send)
+        await self._joined.topology.follow(send)
 
     async def write(
         self,
@@ -202,10 +211,11 @@ class Calls:
     # -------------------------------------------------------------------------------------------------------- commands
 
     @property
-    def _door(self) -> Streams:
-        if self._streams is None:
-            raise Unavailable(NOT_YET)
-        return self._streams
+    def _joined(self) -> StreamsBackend:
+        backend = self._backend.value
+        if backend is None:
+            raise Unavailable(NOT_JOINED)
+        return backend
 
     async def command(self, caller: Caller, request: Asked) -> Command:
         """What is asked for. Raises BadRequest, Failed, ClusterError."""
@@ -227,7 +237,7 @@ class Calls:
                 if fork is not None:
                     who.check("read", fork.source)
                     if request.body:
-                        source_type = await type_of_fork(self._door, path, fork.source)
+                        source_type = await type_of_fork(self._joined.streams, path, fork.source)
                 owner = who.owner(wire.owner_of(request))
                 return await _decoded(
                     len(request.body), lambda: wire.create_of(request, fork, source_type, owner, limits)
@@ -238,7 +248,7 @@ class Calls:
 
     async def _reject_first(self, path: str) -> None:
         """Raise what an append is told before its body is looked at (PROTOCOL 5.2): missing, closed, another type."""
-        found = await self._door.head(path)
+        found = await self._joined.streams.head(path)
         if not isinstance(found, Described):
             raise Failed(unread(found))
         if found.closed:
@@ -256,20 +266,20 @@ class Calls:
     def _begin(self, command: Command) -> Answer:
         match command:
             case Append():
-                answer = self._door.append(command)
+                answer = self._joined.streams.append(command)
                 answer.then(lambda told: self._count(command, told))
                 return answer
             case Create():
-                return self._door.create(command)
+                return self._joined.streams.create(command)
             case Delete():
-                return self._door.delete(command)
+                return self._joined.streams.delete(command)
             case _:
                 raise AssertionError(command)
 
     def _count(self, command: Append, told: object) -> None:
         if isinstance(told, Appended) and command.body and not told.duplicate:
-            self.metrics.appends += 1
-            self.metrics.append_bytes += len(command.body)
+            self._metrics.appends += 1
+            self._metrics.append_bytes += len(command.body)
 
     def _path(self, path: str) -> str:
         if path not in self._paths:

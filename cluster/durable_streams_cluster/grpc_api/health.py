@@ -6,7 +6,7 @@ others deaf.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import grpc
@@ -87,8 +87,8 @@ class Health(HealthServicer):
             moved.set()
 
 
-def serve_standard(server: grpc.aio.Server, is_healthy: Health) -> None:
-    """Let ``server`` answer probes, and tools that ask what it serves."""
-    add_HealthServicer_to_server(is_healthy, server)
-    names = (STREAMS, ADMIN, health.SERVICE_NAME, reflection.SERVICE_NAME)
+def serve_standard(server: grpc.aio.Server, servicer: Health, feature_services: Iterable[str]) -> None:
+    """Register the health and reflection services. ``feature_services`` are full service names."""
+    add_HealthServicer_to_server(servicer, server)
+    names = (STREAMS, ADMIN, *feature_services, health.SERVICE_NAME, reflection.SERVICE_NAME)
     reflection.enable_server_reflection(names, server)

@@ -1,31 +1,41 @@
-"""How a gRPC listener gets its port: on every address of the host, or with an error that says why not.
+"""The client-facing gRPC listener (``--grpc``): binding, TLS credentials and channel options.
 
-The listener for clients (``--grpc``): streams, what operators ask, and whether this node is ready.
-
-How gRPC is set up for clients: every value that is not its default, and why.
-
-Relied on, and not set here: C-core answers pings on threads of its own, so that a node whose event loop is late is not
-taken for dead. A process that has these threads must not fork: ``subprocess`` spawns, uvloop's subprocesses fork.
+gRPC's C core answers keepalive pings on its own threads, so a node with a lagging event loop is not considered dead. A
+process with these threads must not fork: ``subprocess`` spawns, but uvloop's subprocesses fork.
 """
 
 import asyncio
 import errno
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import grpc
+from google.protobuf.descriptor import ServiceDescriptor
 
+from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.common.clock import SystemClock
+from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import GRPC_CALLS, KIB, MIB, GrpcLimits
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.grpc_api.admin_servicer import Operations, serve_admin
-from durable_streams_cluster.grpc_api.auth import Callers
-from durable_streams_cluster.grpc_api.handlers import Calls
+from durable_streams_cluster.grpc_api.auth import CallerFactory
+from durable_streams_cluster.grpc_api.extensions import RpcHandlers, add_feature_service
+from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
 from durable_streams_cluster.grpc_api.health import Health, serve_standard
 from durable_streams_cluster.grpc_api.limits import Bounds
+from durable_streams_cluster.grpc_api.runner import RpcRunner
 from durable_streams_cluster.grpc_api.streams_servicer import LARGE, serve_streams
 from durable_streams_cluster.net.tls import Certificates, Pems
+from durable_streams_cluster.telemetry.metrics import Metrics
+
+UNBOUNDED = -1
+SLOW_REQUEST_BYTES = 128 * MIB
+"""Total memory that slowly arriving requests may hold."""
+HEALTH_POLL_S = 0.5
+"""Readiness has no change notification, so it is polled for health watchers."""
+SHUTDOWN_GRACE_S = 1.0
+"""Time for the last replies to leave at shutdown."""
 
 
 async def bind(
@@ -102,12 +112,8 @@ def _configuration(pems: Pems) -> grpc.ServerCertificateConfiguration:
     return grpc.ssl_server_certificate_configuration([(pems.key, pems.certificate)], pems.ca)
 
 
-Options = list[tuple[str, int]]
-UNBOUNDED = -1
-
-
-def serving(limits: GrpcLimits) -> Options:
-    """Of the listener for clients."""
+def channel_options(limits: GrpcLimits) -> list[tuple[str, int]]:
+    """Return every server option that differs from gRPC's default."""
     return [
         # A page has a bound of its own, in bytes of data; of many small appends the message is several times as large.
         ("grpc.max_send_message_length", UNBOUNDED),
@@ -140,64 +146,87 @@ def serving(limits: GrpcLimits) -> Options:
     ]
 
 
-SLOW_BYTES = 128 * MIB
-"""What requests may hold that arrive slowly."""
-LOOK_S = 0.5
-"""How often it is seen whether the node is ready: nothing tells, and who watches its health is to be told."""
+class GrpcServer:
+    """The gRPC listener. It runs from before the node joins a cluster until shutdown.
 
+    Args:
+        address: Listen address. Port 0 picks a free port.
+        authenticator: Authenticates every call except health checks and reflection. None disables authentication.
+        certificates: None disables TLS.
+        streams: Handlers of the ``Streams`` service.
+        admin: Implementation of the ``Admin`` service.
+        feature_services: Services contributed by features; see ``extensions``.
+        feature_handlers: Their handlers, resolved when the node joins a cluster.
+        is_ready: Returns the result of ``/readyz``.
+        limits: Connection and message limits.
+        metrics: Receives call counts.
+        sleep: Waits between readiness polls.
 
-class ClientListener:
-    """Open from before the node is of a cluster until it ends."""
+    """
 
     def __init__(
         self,
         address: Address,
-        operations: Operations,
-        calls: Calls,
-        limits: GrpcLimits,
+        *,
+        authenticator: Guard | None,
+        certificates: Certificates | None,
+        streams: StreamsHandlers,
+        admin: Operations,
+        feature_services: Sequence[ServiceDescriptor],
+        feature_handlers: Deferred[RpcHandlers],
         is_ready: Callable[[], bool],
-        pause: Callable[[float], Awaitable[object]] = asyncio.sleep,
+        limits: GrpcLimits,
+        metrics: Metrics,
+        sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
     ) -> None:
-        """``is_ready``: as ``/readyz`` says; ``pause`` waits between two looks at it, in seconds."""
-        self.certificates: Certificates | None = None
-        """None: connections are not encrypted."""
         self._address = address
-        self._operations = operations
-        self._calls = calls
+        self._certificates = certificates
+        self._streams = streams
+        self._admin = admin
+        self._feature_services = feature_services
+        self._feature_handlers = feature_handlers
         self._limits = limits
+        self._sleep = sleep
+        self._callers = CallerFactory(authenticator, SystemClock())
+        self._runner = RpcRunner(self._callers, metrics)
+        if authenticator is not None:
+            authenticator.on_change.append(streams.reauthenticate)
         self.health = Health(is_ready)
-        self._pause = pause
-        self._looking: asyncio.Task[None] | None = None
+        self._health_task: asyncio.Task[None] | None = None
         self._server: grpc.aio.Server | None = None
         self.port = address.port
-        """The port asked for; after :meth:`start`, the real one."""
+        """The configured port; after :meth:`start`, the bound port."""
 
     async def start(self) -> None:
-        """Bind and serve. Raises ConfigError when the address cannot be had."""
-        bounds = Bounds(SLOW_BYTES // self._limits.message_bytes + 1, LARGE, self._calls.follows.taken)
+        """Bind and serve. Raises ConfigError if the address is unavailable."""
+        features = self._feature_services
+        # The size of a feature's replies is unknown, so all of them count against the response budget.
+        large = LARGE | {f"/{service.full_name}/{method.name}" for service in features for method in service.methods}
+        bounds = Bounds(SLOW_REQUEST_BYTES // self._limits.message_bytes + 1, large, self._streams.follows.taken)
         server = grpc.aio.server(
-            interceptors=[bounds], options=serving(self._limits), maximum_concurrent_rpcs=GRPC_CALLS
+            interceptors=[bounds], options=channel_options(self._limits), maximum_concurrent_rpcs=GRPC_CALLS
         )
-        callers = Callers(self._calls.guard, SystemClock())
-        serve_admin(server, self._operations, callers)
-        serve_streams(server, self._calls, callers)
-        serve_standard(server, self.health)
-        credentials = credentials_of(self.certificates) if self.certificates is not None else None
+        serve_admin(server, self._admin, self._callers)
+        serve_streams(server, self._streams, self._runner)
+        for service in features:
+            add_feature_service(server, service, self._feature_handlers, self._runner)
+        serve_standard(server, self.health, (service.full_name for service in features))
+        credentials = credentials_of(self._certificates) if self._certificates is not None else None
         self.port = await bind(server, "grpc", self._address, credentials)
         self._server = server
         await server.start()
-        self._looking = asyncio.create_task(self._look(), name="health")
+        self._health_task = asyncio.create_task(self._poll_health(), name="health")
 
     async def stop(self, grace_s: float | None = None) -> None:
-        """Take no more calls; those under way have ``grace_s`` to end. A change that is asked for may yet happen."""
+        """Reject new calls and give those in flight ``grace_s`` to finish. A cancelled write may still commit."""
         self.health.end()
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._health_task is not None:
+            self._health_task.cancel()
         server, self._server = self._server, None
         if server is not None:
             await server.stop(grace_s)
 
-    async def _look(self) -> None:
+    async def _poll_health(self) -> None:
         while True:
-            await self._pause(LOOK_S)
+            await self._sleep(HEALTH_POLL_S)
             self.health.look()

@@ -11,7 +11,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Unauthenticated, Unavailable
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import Reply, reply_of
-from durable_streams_cluster.grpc_api.errors import broken, refused
+from durable_streams_cluster.grpc_api.errors import Failed, broken, refused
 from durable_streams_cluster.streams.commands import Command
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 LEAVE_S = 0.5
 """A client that was told to leave has left by then, or nothing more of it is read. Shorter than the time that a node
-has at its end for answers to leave (``embedded.GRACE_S``)."""
+has at its end for answers to leave (``server.SHUTDOWN_GRACE_S``)."""
 MAX_OPEN = 4096
 """Requests of one call that are not answered; more are read when some are."""
 MAX_REPLIES = 1000
@@ -30,16 +30,8 @@ SLICE = 100
 Asked = pb.CreateRequest | pb.AppendRequest | pb.DeleteRequest
 
 
-class Failed(Exception):
-    """This ``Error`` is the answer."""
-
-    def __init__(self, error: pb.Error) -> None:
-        super().__init__(error.message)
-        self.error = error
-
-
 class Door(Protocol):
-    """Where requests become commands, and commands happen (``calls.Calls``)."""
+    """Where requests become commands, and commands happen (``StreamsHandlers``)."""
 
     async def command(self, caller: Caller, request: Asked) -> Command:
         """What is asked for. Raises BadRequest, Failed, ClusterError."""

@@ -14,12 +14,14 @@ from typing import Any, Self
 from durable_streams_cluster.admin.service import Operating
 from durable_streams_cluster.admin.status import Reports, Standing
 from durable_streams_cluster.common.clock import SystemClock
+from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, DiskHangs, Unavailable
 from durable_streams_cluster.common.limits import GrpcLimits
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import BY_KEY, SETTINGS, Address, unknown_key
-from durable_streams_cluster.grpc_api.handlers import Calls
-from durable_streams_cluster.grpc_api.server import ClientListener
+from durable_streams_cluster.grpc_api.extensions import RpcHandlers
+from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
+from durable_streams_cluster.grpc_api.server import GrpcServer
 from durable_streams_cluster.http_api.mount import Entrance
 from durable_streams_cluster.membership.topology import Whereabouts
 from durable_streams_cluster.server import open_store
@@ -31,6 +33,7 @@ from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.telemetry.health import Check, failing
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.tracing import traces
+from durable_streams_cluster.transport.broadcast import Spreading
 
 log = logging.getLogger(__name__)
 
@@ -214,18 +217,32 @@ class _Run:
         self._entrance = entrance
         self._failed = failed
         self._metrics = Metrics()
-        self._calls = Calls(config.limits, self._metrics)
-        self._calls.traces = traces(wanted=config.traces)
-        if security.guard is not None:
-            self._calls.ask_who(security.guard)
+        self._backend, broadcaster = Deferred[StreamsBackend](), Spreading()
+        self._calls = StreamsHandlers(
+            backend=self._backend,
+            broadcaster=broadcaster,
+            limits=config.limits,
+            metrics=self._metrics,
+            traces=traces(wanted=config.traces),
+        )
         self._watching: asyncio.Task[None] | None = None
-        serving = Serving(config, kv, stored, SystemClock(), self._metrics, self._calls, self._fail)
+        serving = Serving(
+            config,
+            kv,
+            stored,
+            SystemClock(),
+            self._metrics,
+            self._calls,
+            self._fail,
+            authenticator=security.guard,
+            broadcaster=broadcaster,
+        )
         self._serving = serving
         entrance.attach(serving.app)
         serving.attach(entrance)
         self._ready: Mapping[str, Check] = {"draining": self._not_draining, **serving.checks}
         self._draining = False
-        self._clients: ClientListener | None = None
+        self._clients: GrpcServer | None = None
         self._ending: asyncio.Task[None] | None = None
         self.target: str | None = None
         """See ``EmbeddedNode``."""
@@ -243,11 +260,32 @@ class _Run:
             return
         operating = Operating(None, "this node is part of another program, and stays alone")
         operating.attach(Reports(self._stored, self._serving.driver, self._standing, None))
-        limits = GrpcLimits.of(self._config.limits)
-        clients = ClientListener(grpc, operating, self._calls, limits, lambda: not failing(self._ready))
+        serving, rpc_handlers = self._serving, Deferred[RpcHandlers]()
+        rpc_handlers.resolve(serving.rpc_handlers)
+        clients = GrpcServer(
+            grpc,
+            authenticator=self._security.guard,
+            certificates=None,
+            streams=self._calls,
+            admin=operating,
+            feature_services=(),
+            feature_handlers=rpc_handlers,
+            is_ready=lambda: not failing(self._ready),
+            limits=GrpcLimits.of(self._config.limits),
+            metrics=self._metrics,
+        )
         await clients.start()
         self._clients, self.target = clients, str(Address(grpc.host, clients.port))
-        self._calls.whereabouts = Whereabouts(self._stored, self.target, self._serving.driver, dict)
+        topology = Whereabouts(self._stored, self.target, serving.driver, dict)
+        self._backend.resolve(
+            StreamsBackend(
+                streams=serving.streams,
+                crowd=serving.app.crowd,
+                topology=topology,
+                controls=serving.controls,
+                streams_url=str,
+            )
+        )
 
     def drain(self) -> None:
         """See ``EmbeddedNode``."""

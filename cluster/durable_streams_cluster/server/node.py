@@ -11,12 +11,14 @@ from durable_streams_cluster.admin.checkpoint import Copies
 from durable_streams_cluster.admin.service import Operating
 from durable_streams_cluster.admin.status import Reports, Standing
 from durable_streams_cluster.common.clock import SystemClock
+from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import CorruptData, DiskHangs
 from durable_streams_cluster.common.limits import OPS_CONNECTIONS, GrpcLimits, PeerLimits
 from durable_streams_cluster.config.node import Addresses, Config
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.grpc_api.handlers import Calls
-from durable_streams_cluster.grpc_api.server import ClientListener
+from durable_streams_cluster.grpc_api.extensions import RpcHandlers
+from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
+from durable_streams_cluster.grpc_api.server import GrpcServer
 from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.tracing import Traced
 from durable_streams_cluster.http_server.server import HttpServer
@@ -35,6 +37,7 @@ from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.health import HealthApp, failing, shown
 from durable_streams_cluster.telemetry.metrics import CollectorWatch, Metrics
 from durable_streams_cluster.telemetry.tracing import traces
+from durable_streams_cluster.transport.broadcast import Spreading
 from durable_streams_cluster.transport.handshake import Identity
 from durable_streams_cluster.transport.peers import Handlers, Peers
 from durable_streams_cluster.transport.rpc_client import Contacts
@@ -139,7 +142,17 @@ class Node:
         self.metrics = Metrics()
         self._security = security
         self._contacts = Contacts(PeerLimits(), security.peers)
-        self._calls = Calls(config.limits, self.metrics)
+        self._traces = traces(wanted=config.traces)
+        self._broadcaster = Spreading()
+        self._backend = Deferred[StreamsBackend]()
+        self._rpc_handlers = Deferred[RpcHandlers]()
+        self._calls = StreamsHandlers(
+            backend=self._backend,
+            broadcaster=self._broadcaster,
+            limits=config.limits,
+            metrics=self.metrics,
+            traces=self._traces,
+        )
         self._belonging: Belonging | None = None
         if file is not None:
             self._belonging = Belonging(stored, config.advertise, self._keep, self._contacts, self._links)
@@ -151,18 +164,19 @@ class Node:
             "metrics.txt": lambda: self.metrics.render().decode(),
             "log.txt": logs.recent,
         }
-        self._traces = self._calls.traces = traces(wanted=config.traces)
-        self._clients = ClientListener(
+        self._clients = GrpcServer(
             config.listen.grpc,
-            self._operating,
-            self._calls,
-            GrpcLimits.of(config.limits),
-            lambda: not failing(self._ready),
+            authenticator=security.guard,
+            certificates=security.clients,
+            streams=self._calls,
+            admin=self._operating,
+            feature_services=(),
+            feature_handlers=self._rpc_handlers,
+            is_ready=lambda: not failing(self._ready),
+            limits=GrpcLimits.of(config.limits),
+            metrics=self.metrics,
         )
-        self._clients.certificates = security.clients
         security.shown_in(self.metrics)
-        if security.guard is not None:
-            self._calls.ask_who(security.guard)
         few = replace(config.limits, max_connections=OPS_CONNECTIONS)
         health = HealthApp(self._ready, self.metrics)
         ops = config.listen.ops
@@ -195,6 +209,8 @@ class Node:
             self.metrics,
             self._calls,
             lambda _: self._failed.set(),
+            authenticator=self._security.guard,
+            broadcaster=self._broadcaster,
         )
         listen = self._config.listen
         app = serving.app if self._traces is None else Traced(serving.app, self._traces)
@@ -212,12 +228,25 @@ class Node:
         if self._belonging is not None:
             self._belonging.attach(serving.driver, reports.own)
         others = self._belonging.peers if self._belonging is not None else None
-        self._calls.whereabouts = Whereabouts(
+        topology = Whereabouts(
             self._stored, clients, serving.driver, lambda: others.clients if others is not None else {}
         )
+
+        def streams_url() -> str:
+            reached = self._config.public_url or f"http://{Address(self._config.advertise, http.port)}"
+            return reached.rstrip("/") + paths.PREFIX[:-1].decode()
+
+        self._backend.resolve(
+            StreamsBackend(
+                streams=serving.streams,
+                crowd=serving.app.crowd,
+                topology=topology,
+                controls=serving.controls,
+                streams_url=streams_url,
+            )
+        )
+        self._rpc_handlers.resolve(serving.rpc_handlers)
         await serving.start()
-        reached = self._config.public_url or f"http://{Address(self._config.advertise, http.port)}"
-        self._calls.url = reached.rstrip("/") + paths.PREFIX[:-1].decode()
         grpc, ops = Address(listen.grpc.host, self._clients.port), Address(self._ops.host, self._ops.port)
         on_ready(Addresses(http=Address(http.host, http.port), grpc=grpc, peer=peer, ops=ops))
 
@@ -295,7 +324,7 @@ class Node:
         return True
 
     def _links(self, identity: Identity, handlers: Handlers) -> Peers:
-        spreading = self._calls.spreading
+        spreading = self._broadcaster
         peers = spreading.others = Peers(
             identity,
             self._config.listen.peer,

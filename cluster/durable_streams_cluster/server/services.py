@@ -9,6 +9,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Protocol
 
+from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.node import Config
@@ -16,7 +17,8 @@ from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.metrics import Figures
 from durable_streams_cluster.driver.write_tracing import Steps
 from durable_streams_cluster.features.interface import NodeContext
-from durable_streams_cluster.grpc_api.handlers import Calls
+from durable_streams_cluster.grpc_api.extensions import RpcHandlers
+from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
 from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.raft import Room
 from durable_streams_cluster.replica.cluster_time import Now
@@ -32,6 +34,7 @@ from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.telemetry.health import Check
 from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.transport.broadcast import Spreading
 
 log = logging.getLogger(__name__)
 
@@ -79,8 +82,11 @@ class Serving:
         stored: StoredIdentity,
         clock: SystemClock,
         metrics: Metrics,
-        calls: Calls,
+        calls: StreamsHandlers,
         fatal: Callable[[BaseException], None],
+        *,
+        authenticator: Guard | None,
+        broadcaster: Spreading,
     ) -> None:
         """``calls`` are answered from here; ``fatal``: see ``Driver``. Before the start: :meth:`attach`."""
         self._config = config
@@ -96,7 +102,7 @@ class Serving:
         if calls.traces is not None:
             driver.steps = Steps(replica.group, calls.traces)
         self.streams = LocalStreams(
-            driver, config.limits, config.policies, guard=calls.guard, validators=APPEND_VALIDATORS
+            driver, config.limits, config.policies, guard=authenticator, validators=APPEND_VALIDATORS
         )
         features = self._features = build_node_features(
             NodeContext(
@@ -106,22 +112,23 @@ class Serving:
                 clock=clock,
                 rng=rng,
                 metrics=metrics,
-                publish=partial(calls.spreading.say, self),
+                publish=partial(broadcaster.say, self),
             )
         )
-        calls.spreading.join(self, features.deliver)
+        broadcaster.join(self, features.deliver)
         app = self.app = GatewayApp(
             self.streams,
             config.limits,
             clock,
             SystemRandom(),
             metrics,
-            calls.guard,
+            authenticator,
             public_url=config.public_url,
             extensions=features.http,
         )
         self._front: Front | None = None
-        calls.attach(self.streams, app.crowd, features.controls)
+        self.controls = features.controls
+        self.rpc_handlers: RpcHandlers = {}
         self._calls = calls
         Figures(driver, kv, clock, metrics, stored.cluster)
         self._chores = Jobs(

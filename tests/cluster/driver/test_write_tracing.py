@@ -103,9 +103,8 @@ def test_what_is_answered_is_let_go_while_others_wait(monkeypatch: pytest.Monkey
 
 def test_a_trace_goes_on_over_grpc() -> None:
     async def play() -> None:
-        async with served() as one:
-            kept = Kept()
-            one.calls.traces = kept.traces
+        kept = Kept()
+        async with served(traces=kept.traces) as one:
             one.world.driver.steps = Steps(one.world.group, kept.traces)
             await one.create()
             call = one.stub.Write()

@@ -11,7 +11,6 @@ from grpc.aio import AioRpcError, Metadata
 
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.transport.grpc.transport import GrpcTransport
-from durable_streams_cluster.api.backpressure import Crowd
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.authenticator import Shown
 from durable_streams_cluster.common.clock import SystemClock
@@ -19,14 +18,15 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.gateway.remote import RemoteStreams
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.errors import STATUS, broken, refused
-from durable_streams_cluster.grpc_api.handlers import Calls
-from durable_streams_cluster.grpc_api.streams_servicer import ERROR, MOST_BYTES
-from durable_streams_cluster.grpc_api.write import Failed
+from durable_streams_cluster.grpc_api.errors import STATUS, Failed, broken, refused
+from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
+from durable_streams_cluster.grpc_api.runner import ERROR
+from durable_streams_cluster.grpc_api.streams_servicer import MOST_BYTES
 from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.support.virtual_time_node import World, subscribing
+from tests.cluster.grpc_api.harness import handlers_for
+from tests.support.virtual_time_node import World
 
 T = TypeVar("T")
 
@@ -107,7 +107,7 @@ ANYBODY = Caller(None, SystemClock(), Shown())
 class Node:
     """A stub of ``Streams``, and the node behind it."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: StreamsHandlers) -> None:
         self.calls = calls
         self.asked: Counter[str] = Counter()
         """How often each call was made."""
@@ -128,7 +128,7 @@ class Node:
             raise broken_off()
 
     async def answer(self, call: Awaitable[T]) -> T:
-        """As ``runtime.grpc_streams``."""
+        """As ``RpcRunner.run``."""
         try:
             return await call
         except Failed as failed:
@@ -178,9 +178,7 @@ class Node:
 
 def listening(world: World) -> Node:
     """The service of a node."""
-    calls = Calls(world.limits, Metrics())
-    calls.attach(world.streams, Crowd(world.limits), subscribing(world).controls)
-    return Node(calls)
+    return Node(handlers_for(world))
 
 
 def transport_to(node: Node) -> GrpcTransport:

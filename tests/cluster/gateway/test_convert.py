@@ -22,7 +22,7 @@ from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER, MAX_TTL_S, L
 from durable_streams_cluster.gateway import convert
 from durable_streams_cluster.grpc_api import codec as streams_wire
 from durable_streams_cluster.grpc_api import errors as grpc_status
-from durable_streams_cluster.grpc_api.streams_servicer import ERROR
+from durable_streams_cluster.grpc_api.runner import ERROR
 from durable_streams_cluster.http_api import responses
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import outcomes as o

@@ -11,25 +11,72 @@ import pytest
 from durable_streams_cluster.admin.service import Operating
 from durable_streams_cluster.api.backpressure import Crowd
 from durable_streams_cluster.auth.authenticator import Guard
+from durable_streams_cluster.common.deferred import Deferred
+from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, GrpcLimits, Limits
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.grpc_api.handlers import Calls
-from durable_streams_cluster.grpc_api.server import ClientListener
-from durable_streams_cluster.grpc_api.streams_servicer import ERROR
+from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
+from durable_streams_cluster.grpc_api.runner import ERROR
+from durable_streams_cluster.grpc_api.server import GrpcServer
+from durable_streams_cluster.membership.topology import Whereabouts
 from durable_streams_cluster.net.tls import Certificates
 from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.storage.identity import StoredIdentity
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.otel import Traces
+from durable_streams_cluster.transport.broadcast import Spreading
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
 from tests.support.virtual_time_node import World, started, subscribing
 
+ANY_PORT = Address("127.0.0.1", 0)
 START = "0000000000000000_0000000000000000"
 LIMITS = replace(Limits(), max_append_bytes=300 * KIB, max_inflight_bytes=600 * KIB)
+
+
+def handlers_for(world: World, traces: Traces | None = None) -> StreamsHandlers:
+    """Return the handlers of a node that has joined a cluster."""
+    stored = StoredIdentity(world.group.core.membership.nodes[0], 1, "c-1")
+    others = {stored.node: "stale", NodeId("n9"): "not of this cluster"}
+    backend = Deferred[StreamsBackend]()
+    handlers = StreamsHandlers(
+        backend=backend, broadcaster=Spreading(), limits=world.limits, metrics=world.metrics, traces=traces
+    )
+    crowd = Crowd(world.limits)
+    crowd.unsent_bytes = lambda: handlers.follows.unsent_bytes
+    topology = Whereabouts(stored, "10.0.0.1:1", world.driver, lambda: others)
+    backend.resolve(
+        StreamsBackend(
+            streams=world.streams, crowd=crowd, topology=topology, controls=subscribing(world).controls, streams_url=str
+        )
+    )
+    return handlers
+
+
+def unjoined_handlers() -> StreamsHandlers:
+    return StreamsHandlers(backend=Deferred(), broadcaster=Spreading(), limits=Limits(), metrics=Metrics(), traces=None)
+
+
+def grpc_server(address: Address = ANY_PORT, **overrides: Any) -> GrpcServer:
+    """Return a listener that, by default, belongs to a node that has not joined a cluster."""
+    defaults: dict[str, Any] = {
+        "authenticator": None,
+        "certificates": None,
+        "streams": unjoined_handlers(),
+        "admin": Operating(None),
+        "feature_services": (),
+        "feature_handlers": Deferred(),
+        "is_ready": lambda: True,
+        "limits": GrpcLimits(),
+        "metrics": Metrics(),
+    }
+    return GrpcServer(address, **defaults | overrides)
 
 
 class Served:
     """A node, and a client of it."""
 
-    def __init__(self, world: World, calls: Calls, stub: Any, target: str) -> None:
+    def __init__(self, world: World, calls: StreamsHandlers, stub: Any, target: str) -> None:
         self.world, self.calls, self.stub, self.target = world, calls, stub, target
 
     async def create(self, path: str = "s", content_type: str | None = "text/plain", **more: Any) -> pb.CreateReply:
@@ -46,19 +93,29 @@ class Served:
 
 @asynccontextmanager
 async def served(
-    limits: Limits = LIMITS, guard: Guard | None = None, certificates: Certificates | None = None
+    limits: Limits = LIMITS,
+    guard: Guard | None = None,
+    certificates: Certificates | None = None,
+    *,
+    traces: Traces | None = None,
+    joined: bool = True,
+    **overrides: Any,
 ) -> AsyncIterator[Served]:
     """``certificates``: of the listener, which the stub does not speak with then."""
     world = await started(limits=limits)
-    calls = Calls(limits, world.metrics)
     if guard is not None:
-        calls.ask_who(guard)
         world.streams = LocalStreams(world.driver, limits, guard=guard)
-    listener = ClientListener(Address("127.0.0.1", 0), Operating(None), calls, GrpcLimits.of(limits), lambda: True)
-    listener.certificates = certificates
+    calls = handlers_for(world, traces) if joined else unjoined_handlers()
+    listener = grpc_server(
+        authenticator=guard,
+        certificates=certificates,
+        streams=calls,
+        limits=GrpcLimits.of(limits),
+        metrics=world.metrics,
+        **overrides,
+    )
     await listener.start()
     try:
-        calls.attach(world.streams, Crowd(limits), subscribing(world).controls)
         target = f"127.0.0.1:{listener.port}"
         async with grpc.aio.insecure_channel(target) as channel:
             yield Served(world, calls, StreamsStub(channel), target)

@@ -8,14 +8,12 @@ import pytest
 
 from durable_streams_cluster.admin.service import Operating
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
-from durable_streams_cluster.common.limits import GrpcLimits, Limits
+from durable_streams_cluster.common.limits import GrpcLimits
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.grpc_api.handlers import Calls
-from durable_streams_cluster.grpc_api.server import ClientListener
-from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1.admin_pb2 import StatusReply, StatusRequest
 from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
 from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest
+from tests.cluster.grpc_api.harness import grpc_server
 from tests.cluster.transport.harness import run
 
 
@@ -39,14 +37,10 @@ class Answers:
         return ChangeReply(result=ChangeReply.DONE, text=request.remove)
 
 
-def listening(address: Address, answers: Answers) -> ClientListener:
-    return ClientListener(address, answers, Calls(Limits(), Metrics()), GrpcLimits(), lambda: True)
-
-
 def test_answers_and_refusals() -> None:
     async def play() -> None:
         answers = Answers()
-        listener = listening(Address("127.0.0.1", 0), answers)
+        listener = grpc_server(admin=answers)
         await listener.start()
         try:
             async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
@@ -77,7 +71,7 @@ def test_an_address_in_use_is_a_matter_of_configuration() -> None:
         with socket.create_server(("127.0.0.1", 0)) as taken:
             address = Address("127.0.0.1", taken.getsockname()[1])
             with pytest.raises(ConfigError, match=f"grpc: cannot listen on {address}: the address is in use"):
-                await listening(address, Answers()).start()
+                await grpc_server(address).start()
 
     run(play())
 

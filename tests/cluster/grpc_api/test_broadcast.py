@@ -33,20 +33,20 @@ class Gateway:
 async def test_gateways_hear_each_other_and_the_node() -> None:
     async with served() as node:
         here: asyncio.Queue[tuple[str, bytes]] = asyncio.Queue()
-        node.calls.spreading.join(here, lambda where, words: here.put_nowait((where, words)))
+        node.calls._broadcaster.join(here, lambda where, words: here.put_nowait((where, words)))
         one, other = Gateway(node.target), Gateway(node.target)
         first, second = asyncio.ensure_future(anext(one.heard)), asyncio.ensure_future(anext(other.heard))
         one.said.put_nowait([("a", b"one"), ("b", b"two")])
         assert [await here.get(), await here.get()] == [("a", b"one"), ("b", b"two")]
         while not second.done():  # It may have called after that was said.
-            node.calls.spreading.say(here, "c", b"three")
+            node.calls._broadcaster.say(here, "c", b"three")
             await asyncio.wait([second], timeout=0.05)
         assert second.result()[-1] == ("c", b"three")
         assert ("c", b"three") in await first
         assert here.empty(), "nobody hears himself"
         node.calls.drain()
         assert all([each == [("c", b"three")] async for each in one.heard]), "it ends"
-        assert set(node.calls.spreading._joined) == {here}
+        assert set(node.calls._broadcaster._joined) == {here}
         one.said.put_nowait([("a", b"four")])
         await settle()
         assert one.said.qsize() == 1, "nobody takes it for a call that has ended"

@@ -13,12 +13,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
-from durable_streams_cluster.admin.service import Operating
-from durable_streams_cluster.common.limits import GrpcLimits, Limits
-from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.grpc_api.handlers import Calls
-from durable_streams_cluster.grpc_api.server import ClientListener
-from durable_streams_cluster.telemetry.metrics import Metrics
+from tests.cluster.grpc_api.harness import grpc_server
 from tests.cluster.http_server.harness import until
 from tests.cluster.transport.harness import run
 
@@ -32,10 +27,7 @@ class Probed:
     def __init__(self) -> None:
         self.ready = False
         self.looks = asyncio.Semaphore(0)
-        calls = Calls(Limits(), Metrics())
-        self.listener = ClientListener(
-            Address("127.0.0.1", 0), Operating(None), calls, GrpcLimits(), lambda: self.ready, self._pause
-        )
+        self.listener = grpc_server(is_ready=lambda: self.ready, sleep=self._pause)
         self.channel: Any = None
         self.stub: Any = None
 

@@ -7,12 +7,10 @@ from typing import Any
 import grpc
 import pytest
 
-from durable_streams_cluster.common.ids import NodeId, Term
+from durable_streams_cluster.common.ids import Term
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
-from durable_streams_cluster.grpc_api.streams_servicer import ERROR
-from durable_streams_cluster.membership.topology import Whereabouts
+from durable_streams_cluster.grpc_api.runner import ERROR
 from durable_streams_cluster.raft import LeaderChanged
-from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.grpc_api.harness import LIMITS, START, append, error_of, replies, served
 from tests.cluster.http_server.harness import until
@@ -186,8 +184,9 @@ def test_bad_input_gets_a_precise_error(request_: Any, code: int, says: str) -> 
 
 def test_a_node_that_is_of_no_cluster_yet_says_so() -> None:
     async def play() -> None:
-        async with served() as it:
-            it.calls._streams = None
+        async with served(joined=False) as it:
+            with pytest.raises(grpc.aio.AioRpcError, match="of no cluster yet"):
+                await it.stub.Nodes(pb.NodesRequest()).read()
             code, error = await error_of(it.create())
             assert (code, error.code) == (grpc.StatusCode.UNAVAILABLE, pb.Error.UNAVAILABLE)
             assert (error.retryable, error.maybe_applied) == (True, False)
@@ -284,7 +283,6 @@ def test_a_reader_that_takes_nothing_is_sent_away() -> None:
     async def play() -> None:
         async with served(limits) as it:
             follows = it.calls.follows
-            follows.crowd.unsent_bytes = lambda: follows.unsent_bytes
             await it.create()
             for _ in range(40):
                 await it.append(b"x" * 250 * KIB)
@@ -329,13 +327,8 @@ def test_many_small_appends_make_a_page_that_is_larger_than_its_data() -> None:
 def test_clients_are_told_which_nodes_there_are_and_who_leads_until_the_node_goes() -> None:
     async def play() -> None:
         async with served() as it:
-            with pytest.raises(grpc.aio.AioRpcError, match="of no cluster yet"):
-                await it.stub.Nodes(pb.NodesRequest()).read()
             group = it.world.driver.replica.group
             own = group.core.membership.nodes[0]
-            others = {own: "stale", NodeId("n9"): "not of this cluster"}
-            stored = StoredIdentity(own, 1, "c-1")
-            place = it.calls.whereabouts = Whereabouts(stored, "10.0.0.1:1", it.world.driver, lambda: others)
             call = it.stub.Nodes(pb.NodesRequest())
             told = await call.read()
             assert (told.cluster, told.node, told.leader) == ("c-1", own, own)
@@ -343,8 +336,7 @@ def test_clients_are_told_which_nodes_there_are_and_who_leads_until_the_node_goe
             # Of what has not changed nothing is told; of what has, at once.
             for watch in it.world.driver.watchers:
                 watch(LeaderChanged(None, Term(9)))
-            others[own] = "10.0.0.1:2"
-            place._own = "10.0.0.1:2"
+            it.calls._joined.topology._own = "10.0.0.1:2"
             for watch in it.world.driver.watchers:
                 watch(LeaderChanged(None, Term(9)))
             assert [each.target for each in (await call.read()).nodes] == ["10.0.0.1:2"]

@@ -231,7 +231,7 @@ def test_it_can_be_drained_before_it_is_left() -> None:
 
 
 def test_a_start_that_is_cancelled_leaves_the_directory_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    opens, opened = asyncio.Event(), embedded.opening.open_alone
+    opens, opened = asyncio.Event(), embedded.open_store.open_alone
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
@@ -240,7 +240,7 @@ def test_a_start_that_is_cancelled_leaves_the_directory_free(tmp_path: Path, mon
             loop.call_soon_threadsafe(opens.set)
             return opened(config)
 
-        monkeypatch.setattr(embedded.opening, "open_alone", opening)
+        monkeypatch.setattr(embedded.open_store, "open_alone", opening)
         node = EmbeddedNode(tmp_path / "data")
         entering = asyncio.ensure_future(node.__aenter__())
         await opens.wait()
@@ -385,7 +385,7 @@ def test_a_listener_for_the_sdk_if_that_is_asked_for() -> None:
                 )
                 assert node._run is not None
                 assert node._run._clients is not None
-                looking = node._run._clients._looking
+                looking = node._run._clients._health_task
                 assert looking is not None
                 looking.cancel()  # It is told at once, and not by the next look.
                 node.drain()

@@ -101,7 +101,7 @@ def test_its_health_is_that_of_readyz_and_bad_from_the_moment_on_that_it_drains(
         listeners = dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0")
         config = Config.load({"in-memory": "true", **listeners}, {}, None)
         node = Node(config, OPEN, open_store.volatile(config), None, MemoryKv())
-        node._clients._pause = lambda _: asyncio.Event().wait()  # No look helps it.
+        node._clients._sleep = lambda _: asyncio.Event().wait()  # No look helps it.
         ready: asyncio.Future[Addresses] = asyncio.get_running_loop().create_future()
         await node.start(ready.set_result)
         async with grpc.aio.insecure_channel(str((await ready).grpc)) as channel:

@@ -14,7 +14,6 @@ from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver import driver as driver_module
-from durable_streams_cluster.grpc_api.handlers import Calls
 from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.raft import Member, Room
 from durable_streams_cluster.raft.messages import Heartbeat
@@ -26,7 +25,9 @@ from durable_streams_cluster.storage.kv import Space
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport import codec
+from durable_streams_cluster.transport.broadcast import Spreading
 from durable_streams_cluster.transport.send_queue import Kind
+from tests.cluster.grpc_api.harness import unjoined_handlers
 from tests.support.fake_followers import NEXT, OTHER, Followers
 from tests.support.virtual_time_node import SimulatedClock, SimulatedDisk, StallingKv, simulate
 
@@ -53,8 +54,18 @@ def one_of_three(**limits: float) -> tuple[Serving, HttpServer]:
     config = Config.load({}, {}, None)
     config = replace(config, limits=replace(config.limits, **limits))
     metrics = Metrics()
-    calls = Calls(config.limits, metrics)
-    serving = Serving(config, MemoryKv(), STORED, SystemClock(), metrics, calls, lambda _: None)
+    calls = unjoined_handlers()
+    serving = Serving(
+        config,
+        MemoryKv(),
+        STORED,
+        SystemClock(),
+        metrics,
+        calls,
+        lambda _: None,
+        authenticator=None,
+        broadcaster=Spreading(),
+    )
     http = HttpServer(serving.app, "127.0.0.1", 0, config.limits)
     serving.attach(http)
     return serving, http
@@ -156,8 +167,18 @@ async def simulated(kv: StallingKv) -> AsyncIterator[Serving]:
     config = Config.load({}, {}, None)
     kept, driver_module.Disk = driver_module.Disk, SimulatedDisk  # type: ignore[misc, assignment]
     try:
-        calls = Calls(config.limits, metrics := Metrics())
-        serving = Serving(config, kv, STORED, SimulatedClock(), metrics, calls, lambda _: None)  # type: ignore[arg-type]
+        calls = unjoined_handlers()
+        serving = Serving(
+            config,
+            kv,
+            STORED,
+            SimulatedClock(),
+            Metrics(),
+            calls,
+            lambda _: None,
+            authenticator=None,
+            broadcaster=Spreading(),
+        )  # type: ignore[arg-type]
     finally:
         driver_module.Disk = kept  # type: ignore[misc]
     serving.driver.transport = away = Followers()

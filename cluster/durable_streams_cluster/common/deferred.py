@@ -1,0 +1,40 @@
+"""A write-once holder for a dependency that is created after its consumers."""
+
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+U = TypeVar("U")
+
+
+class Deferred(Generic[T]):
+    """A value that is set once and read without waiting.
+
+    A node's listeners answer before it has joined a cluster, so they receive the services that depend on the cluster
+    through this holder and handle their absence explicitly.
+
+    Attributes:
+        value: None until :meth:`resolve` is called.
+
+    """
+
+    def __init__(self) -> None:
+        self.value: T | None = None
+        self._dependents: list[Callable[[T], None]] = []
+
+    def resolve(self, value: T) -> None:
+        """Set the value, and that of every holder derived with :meth:`map`."""
+        if self.value is not None:
+            raise RuntimeError("deferred value is already resolved")
+        self.value = value
+        for notify in self._dependents:
+            notify(value)
+
+    def map(self, select: Callable[[T], U]) -> "Deferred[U]":
+        """Return a holder for ``select(value)``, resolved together with this one."""
+        derived = Deferred[U]()
+        if self.value is None:
+            self._dependents.append(lambda value: derived.resolve(select(value)))
+        else:
+            derived.resolve(select(self.value))
+        return derived

@@ -1,0 +1,55 @@
+"""Extension point for gRPC services contributed by features.
+
+A feature declares its protobuf service descriptors up front, because gRPC needs them before the listener starts. It
+supplies the handlers once the node has joined a cluster. Only unary RPCs are supported.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any
+
+import grpc
+from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
+from durable_streams_cluster.common.deferred import Deferred
+from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.grpc_api.auth import Caller
+from durable_streams_cluster.grpc_api.errors import NOT_JOINED
+from durable_streams_cluster.grpc_api.runner import Context, RpcRunner
+
+RpcHandler = Callable[[Caller, Any], Awaitable[Message]]
+"""Handler of one unary RPC. It receives the authenticated caller and the request message.
+
+The handler charges the caller's rate limit and authorizes the request. It may raise ``BadRequest``, ``ClusterError`` or
+``Failed``.
+"""
+
+RpcHandlers = Mapping[str, RpcHandler]
+"""Handlers by full method name, such as ``durable_streams.v1.Subscriptions.Create``."""
+
+
+def add_feature_service(
+    server: grpc.aio.Server, service: ServiceDescriptor, handlers: Deferred[RpcHandlers], runner: RpcRunner
+) -> None:
+    """Route every method of ``service`` to its handler."""
+
+    async def dispatch(method: MethodDescriptor, request: Message, caller: Caller) -> Message:
+        await caller.who()  # Reject unauthenticated calls even if the handler never looks at the caller.
+        if handlers.value is None:
+            raise Unavailable(NOT_JOINED)
+        return await handlers.value[method.full_name](caller, request)
+
+    async def serve(method: MethodDescriptor, request: Message, context: Context) -> Message:
+        return await runner.run(f"{service.name}.{method.name}", context, partial(dispatch, method, request))
+
+    methods: dict[str, Any] = {
+        method.name: grpc.unary_unary_rpc_method_handler(
+            partial(serve, method),
+            GetMessageClass(method.input_type).FromString,
+            GetMessageClass(method.output_type).SerializeToString,
+        )
+        for method in service.methods
+    }
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service.full_name, methods),))

@@ -1,0 +1,62 @@
+"""Error mapping and metrics shared by the ``Streams`` service and feature services."""
+
+from collections.abc import Awaitable, Callable
+from typing import Any, NoReturn, TypeVar
+
+import grpc
+from grpc.aio import ServicerContext
+
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.grpc_api.auth import Caller, CallerFactory
+from durable_streams_cluster.grpc_api.errors import STATUS, Failed, broken, refused
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_proto.v1 import streams_pb2 as pb
+
+ERROR = "ds-error-bin"
+"""Name of the trailer that carries the serialized ``Error``."""
+
+T = TypeVar("T")
+Context = ServicerContext[Any, Any]
+
+
+class RpcRunner:
+    """Runner of RPC handlers that converts their errors to gRPC statuses and counts the results."""
+
+    def __init__(self, callers: CallerFactory, metrics: Metrics) -> None:
+        self._callers = callers
+        self._metrics = metrics
+
+    async def run(self, method: str, context: Context, handler: Callable[[Caller], Awaitable[T]]) -> T:
+        """Run ``handler`` for the caller of ``context``. ``method`` is the metric label."""
+        code = grpc.StatusCode.CANCELLED
+        try:
+            reply = await handler(self._callers.of(context))
+        except (Failed, BadRequest, ClusterError) as reason:
+            error = _to_error(reason)
+            code = getattr(grpc.StatusCode, STATUS[error.code])
+            await abort(context, error)
+        except Exception:
+            code = grpc.StatusCode.UNKNOWN
+            raise
+        else:
+            code = grpc.StatusCode.OK
+            return reply
+        finally:
+            self._metrics.grpc_calls[method, code.name] += 1
+
+
+async def abort(context: Context, error: pb.Error) -> NoReturn:
+    """End the call with the status of ``error`` and attach the error as a trailer."""
+    status = getattr(grpc.StatusCode, STATUS[error.code])
+    await context.abort(status, error.message, ((ERROR, error.SerializeToString()),))
+
+
+def _to_error(reason: Failed | BadRequest | ClusterError) -> pb.Error:
+    match reason:
+        case Failed():
+            return reason.error
+        case BadRequest():
+            return broken(reason)
+        case ClusterError():
+            return refused(reason)

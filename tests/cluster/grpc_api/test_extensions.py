@@ -1,0 +1,48 @@
+"""gRPC services contributed by features."""
+
+from typing import Any
+
+import grpc
+from google.protobuf import descriptor_pool
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
+from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
+
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.deferred import Deferred
+from durable_streams_cluster.grpc_api.auth import Caller
+from durable_streams_cluster.grpc_api.extensions import RpcHandlers
+from durable_streams_proto.v1 import streams_pb2 as pb
+from tests.cluster.auth.factories import looped
+from tests.cluster.grpc_api.harness import error_of, served
+from tests.cluster.grpc_api.test_auth import guard, token
+
+MESSAGE = f".{pb.HeadRequest.DESCRIPTOR.full_name}"
+FILE = FileDescriptorProto(name="echo.proto", package="test", dependency=[pb.DESCRIPTOR.name])
+FILE.service.add(name="Echo").method.add(name="Say", input_type=MESSAGE, output_type=MESSAGE)
+ECHO = descriptor_pool.Default().AddSerializedFile(FILE.SerializeToString()).services_by_name["Echo"]
+
+
+async def echo(_: Caller, request: pb.HeadRequest) -> pb.HeadRequest:
+    if not request.path:
+        raise BadRequest("path", "is empty")
+    return request
+
+
+@looped
+async def test_feature_service_gets_authentication_error_mapping_and_reflection() -> None:
+    handlers, request, valid = Deferred[RpcHandlers](), pb.HeadRequest(path="a"), token("read:a")
+    async with (
+        served(guard=guard(), feature_services=[ECHO], feature_handlers=handlers) as node,
+        grpc.aio.insecure_channel(node.target) as channel,
+    ):
+        say = channel.unary_unary("/test.Echo/Say", pb.HeadRequest.SerializeToString, pb.HeadRequest.FromString)
+        assert (await error_of(say(request, metadata=valid)))[0] is grpc.StatusCode.UNAVAILABLE
+        handlers.resolve({"test.Echo.Say": echo})
+        assert await say(request, metadata=valid) == request
+        forged = (("authorization", "Bearer forged"),)
+        assert (await error_of(say(request, metadata=forged)))[0] is grpc.StatusCode.UNAUTHENTICATED
+        assert (await error_of(say(pb.HeadRequest(), metadata=valid)))[1].field == "path"
+        reflection: Any = ServerReflectionStub(channel)
+        reply = await reflection.ServerReflectionInfo(iter([ServerReflectionRequest(list_services="")])).read()
+        assert "test.Echo" in [service.name for service in reply.list_services_response.service]
