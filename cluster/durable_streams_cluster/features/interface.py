@@ -17,6 +17,7 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.gateway.remote import RemoteStreams
+from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_cluster.http_api.extensions import HttpExtension
 from durable_streams_cluster.service.background import Task
 from durable_streams_cluster.service.local import AppendValidator, LocalStreams
@@ -68,6 +69,7 @@ class Contribution:
     Attributes:
         http: Factories of HTTP sub-APIs and read views.
         controls: The handler of the ``Control`` RPC. Nodes only.
+        rpc_handlers: Handlers of the methods of ``Feature.grpc_services``. Nodes only.
         topics: Handlers of broadcast messages from other processes, by topic prefix.
         tasks: Coroutine functions that run from startup until they are cancelled. An exception stops a node.
         leader_tasks: Coroutine functions that the leader calls once per second. Nodes only.
@@ -78,6 +80,7 @@ class Contribution:
 
     http: Sequence[HttpExtension] = ()
     controls: Controls | None = None
+    rpc_handlers: RpcHandlers = field(default_factory=dict)
     topics: Mapping[str, Callable[[str, bytes], object]] = field(default_factory=dict)
     tasks: Sequence[Task] = ()
     leader_tasks: Sequence[Task] = ()

@@ -25,6 +25,7 @@ from durable_streams_cluster.grpc_api.server import GrpcServer
 from durable_streams_cluster.http_api.mount import Entrance
 from durable_streams_cluster.membership.topology import Whereabouts
 from durable_streams_cluster.server import open_store
+from durable_streams_cluster.server.features import GRPC_SERVICES
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.server.services import Serving
 from durable_streams_cluster.storage.identity import StoredIdentity
@@ -268,7 +269,7 @@ class _Run:
             certificates=None,
             streams=self._calls,
             admin=operating,
-            feature_services=(),
+            feature_services=GRPC_SERVICES,
             feature_handlers=rpc_handlers,
             is_ready=lambda: not failing(self._ready),
             limits=GrpcLimits.of(self._config.limits),

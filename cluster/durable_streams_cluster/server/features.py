@@ -25,6 +25,7 @@ class FeatureSet:
         parts = self._parts = tuple(contributions)
         self.http = [extension for part in parts for extension in part.http]
         self.controls = next((part.controls for part in parts if part.controls is not None), None)
+        self.rpc_handlers = {name: handler for part in parts for name, handler in part.rpc_handlers.items()}
         self.tasks = [task for part in parts for task in part.tasks]
         self.leader_tasks = [task for part in parts for task in part.leader_tasks]
         self._topics = [topic for part in parts for topic in part.topics.items()]

@@ -25,6 +25,7 @@ from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.membership.manager import Belonging
 from durable_streams_cluster.membership.topology import Whereabouts
 from durable_streams_cluster.server import open_store
+from durable_streams_cluster.server.features import GRPC_SERVICES
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.server.services import LOST_FOR_GOOD, Serving
 from durable_streams_cluster.storage import quarantine
@@ -170,7 +171,7 @@ class Node:
             certificates=security.clients,
             streams=self._calls,
             admin=self._operating,
-            feature_services=(),
+            feature_services=GRPC_SERVICES,
             feature_handlers=self._rpc_handlers,
             is_ready=lambda: not failing(self._ready),
             limits=GrpcLimits.of(config.limits),

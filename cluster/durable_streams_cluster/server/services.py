@@ -116,7 +116,7 @@ class Serving:
             )
         )
         broadcaster.join(self, features.deliver)
-        app = self.app = GatewayApp(
+        self.app = GatewayApp(
             self.streams,
             config.limits,
             clock,
@@ -128,7 +128,7 @@ class Serving:
         )
         self._front: Front | None = None
         self.controls = features.controls
-        self.rpc_handlers: RpcHandlers = {}
+        self.rpc_handlers: RpcHandlers = features.rpc_handlers
         self._calls = calls
         Figures(driver, kv, clock, metrics, stored.cluster)
         self._chores = Jobs(
