@@ -18,11 +18,16 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport.peers import Handlers, Identity, Kind, Peers
+from tests.cluster.transport.harness import NoQuestions
 from tests.support.server_process import free_ports
 
 SENDER, RECEIVER = NodeId("sender"), NodeId("receiver")
 ECHO, COUNT, REPORT = b"e", b"c", b"r"
 ROUND_TRIPS = 2000
+
+
+def ignore(*_: object) -> None:
+    """Ignore a transport event, or accept any peer."""
 
 
 class End:
@@ -38,7 +43,16 @@ class End:
             Identity("bench", name, 1),
             Address("127.0.0.1", port),
             {other: Address("127.0.0.1", other_port)},
-            Handlers(self.on_payload, lambda _: None, self.on_connected),
+            Handlers(
+                on_payload=self.on_payload,
+                on_lost=ignore,
+                on_connected=self.on_connected,
+                accept=ignore,
+                on_moved=ignore,
+                rpc=NoQuestions(),
+                on_stale_data_dir=ignore,
+                on_removed=ignore,
+            ),
             metrics=Metrics(),
         )
 

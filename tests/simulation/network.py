@@ -166,7 +166,7 @@ class Network:
             return True
         refusal = there.handlers.accept(one)
         if refusal is not None and refusal.reason is Reason.IMAGE:
-            self._tell(port, lambda node: port.handlers.on_told_old(node, str(refusal)), there.node, 0.0)
+            self._tell(port, lambda node: port.handlers.on_stale_data_dir(node, str(refusal)), there.node, 0.0)
         objects = refusal is not None or port.handlers.accept(other) is not None
         self.counts["refused"] += objects
         return objects

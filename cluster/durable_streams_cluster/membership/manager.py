@@ -82,14 +82,14 @@ class Belonging:
         """Who this node was told of is of another cluster, and so it serves other streams; empty: nobody is."""
         self._report: Callable[[], ReportReply] | None = None
         handlers = Handlers(
-            self._deliver,
-            self._lost,
-            self._lost,
-            self._objection,
-            self._moved,
-            self,
-            self._told_old,
-            self._told_removed,
+            on_payload=self._deliver,
+            on_lost=self._lost,
+            on_connected=self._lost,
+            accept=self._objection,
+            on_moved=self._moved,
+            rpc=self,
+            on_stale_data_dir=self._told_old,
+            on_removed=self._told_removed,
         )
         nobody = Identity("", stored.node, stored.incarnation)
         self.peers = links(nobody, handlers)

@@ -1,1 +1,15 @@
-"""The transport package."""
+"""Node-to-node networking over TCP.
+
+Modules:
+    interface: The protocols that the driver and the membership manager depend on.
+    peers: The implementation, which manages the connections to all members.
+    dialer, listener: Outbound and inbound connections.
+    connection: Framing and liveness detection.
+    handshake: Identity checks when a connection opens.
+    send_queue: The bounded, prioritized send queue of each connection.
+    codec: Encoding of replica messages.
+    rpc_client, rpc_codec: One-shot RPCs for bootstrap, membership changes and status.
+    broadcast: Best-effort messages that bypass the Raft log.
+
+May depend on ``replica`` and the packages below it, but not on ``driver``.
+"""

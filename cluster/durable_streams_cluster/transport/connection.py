@@ -1,12 +1,10 @@
-"""One end of a connection between nodes: TCP, bounded, and noticed to be dead.
+"""A framed peer connection over TCP, with size limits and liveness detection.
 
-No gRPC here, as for clients: a message of it costs Python 50 µs and two wake-ups at each end, and a round of Raft has
-four (``benchmarks/README.md``, Between nodes).
+A frame is a four-byte big-endian length (of the rest of the frame), a one-byte kind, and the body. The dialer sends
+``HELLO`` or an RPC request first. The listener responds, or sends ``REFUSED`` and closes the connection.
 
-What travels on a connection between nodes: frames. Pure.
-
-A frame is four bytes of length (big-endian, of what follows), one that says of what kind it is, and the body. Whoever
-dialed begins, with ``HELLO`` or a question; the other end answers in kind, or with ``REFUSED`` and hangs up.
+Peers do not use gRPC: in Python, each gRPC message costs 50 µs and two wake-ups at each end, and a Raft round needs
+four messages (``benchmarks/README.md``, "Between nodes").
 """
 
 import asyncio
@@ -20,20 +18,33 @@ from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.net.listener import bound_unsent
 from durable_streams_cluster.net.tls import Certificates
 
+log = logging.getLogger(__name__)
+
 HELLO, REFUSED, PAYLOAD, PING, PONG = range(1, 6)
-"""Who speaks (``greeting``); why there is nothing to be said, in words; something for the caller; signs of life."""
+"""Who speaks (``handshake``); why there is nothing to be said, in words; something for the caller; signs of life."""
 INTRODUCE, CHANGE, REPORT, ANSWER = range(16, 20)
 """Questions, and the answer: messages of peer.proto."""
 
 GREETING_BYTES = 8 * KIB
 """What comes before one is known to be a peer."""
+JOINED_BYTES = 128 * KIB
+"""Pieces up to so many bytes leave as one: that is cheaper than to hand them over apart."""
+MUCH_BYTES = 64 * KIB
+"""Read at once, others have their turn before more is: uvloop would go on up to 8 MB (measured: 15 ms)."""
+LATE_S = 0.1
+"""A timer that is so late tells of this process, not of the other one."""
 _HEAD = 4
 _PAYLOAD = bytes([PAYLOAD])
+
+End = TypeVar("End", bound="Connection")
 
 
 def frame(kind: int, body: bytes = b"") -> bytes:
     """One frame."""
     return b"%b%c%b" % ((len(body) + 1).to_bytes(_HEAD, "big"), kind, body)
+
+
+_PING, _PONG = frame(PING), frame(PONG)
 
 
 def payloads(bodies: Sequence[bytes]) -> list[bytes]:
@@ -93,20 +104,6 @@ class Frames:
             self._parts.append(data[at:])
             self._size, self._needs = end - at, needs
         return found
-
-
-log = logging.getLogger(__name__)
-
-JOINED_BYTES = 128 * KIB
-"""Pieces up to so many bytes leave as one: that is cheaper than to hand them over apart."""
-MUCH_BYTES = 64 * KIB
-"""Read at once, others have their turn before more is: uvloop would go on up to 8 MB (measured: 15 ms)."""
-LATE_S = 0.1
-"""A timer that is so late tells of this process, not of the other one."""
-
-_PING, _PONG = frame(PING), frame(PONG)
-
-End = TypeVar("End", bound="Connection")
 
 
 class Connection(asyncio.Protocol):

@@ -45,7 +45,7 @@ class Backoff:
     """Waits for so many seconds."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Dialing:
     """What all dialers of a node share."""
 
@@ -59,7 +59,7 @@ class Dialing:
     """A peer refuses this node's life: its data directory is an older image of itself."""
     told_removed: Callable[[NodeId], None]
     """A peer refuses this node's directory: it was removed from the cluster."""
-    certificates: Certificates | None = None
+    certificates: Certificates | None
     """None: nodes speak without encryption."""
 
 

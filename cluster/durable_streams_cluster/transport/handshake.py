@@ -74,21 +74,6 @@ def reason_in(details: str) -> tuple[Reason | None, str]:
     return next((each for each in Reason if each.value == word), None), text
 
 
-class FirstIncarnation:
-    """An ``Accept`` for those who keep no record: whoever comes first under a name has it until the process ends."""
-
-    def __init__(self) -> None:
-        self._known: dict[NodeId, int] = {}
-
-    def __call__(self, identity: Identity) -> Refused | None:
-        """See ``Accept``."""
-        known = self._known.setdefault(identity.node, identity.incarnation)
-        if known != identity.incarnation:
-            text = f"{identity.node} was incarnation {known}, and comes as {identity.incarnation}"
-            return Refused(Reason.INCARNATION, text)
-        return None
-
-
 def introduce(identity: Identity, target: NodeId | None = None) -> Words:
     """Who this is and, of a dialer, whom it means to reach."""
     said: Words = (CLUSTER, identity.cluster_id), (NODE, identity.node), (INCARNATION, str(identity.incarnation))

@@ -1,4 +1,4 @@
-"""How a node reaches the others (``peers`` is the real one): what the driver needs of it, and what ``belonging``."""
+"""How a node reaches the others (``peers`` is the real one): what the driver needs of it, and what ``membership``."""
 
 from collections.abc import Mapping
 from typing import Protocol

@@ -34,19 +34,19 @@ OnPayload = Callable[[NodeId, int, bytes], None]
 """Sender, its incarnation, payload. Called on the loop, in the order of each stream; must neither wait nor raise."""
 
 
-class Questions(Protocol):
-    """What is asked at the peer listener beside the streams, perhaps by nodes that are not of the cluster yet."""
+class PeerRpcHandler(Protocol):
+    """Handler of one-shot peer RPCs. The caller need not be a member of the cluster."""
 
     def introduced(self, said: Said) -> Said:
-        """A node says who it is; answer who this one is."""
+        """Receive another node's bootstrap information and return this node's."""
         ...
 
     async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> ChangeReply:
-        """Somebody of ``cluster`` wants another membership; ``handed_on``: another node asks in their place."""
+        """Request a membership change in ``cluster``. ``handed_on`` marks a request forwarded by another node."""
         ...
 
     def report(self, cluster: str) -> ReportReply:
-        """A node of ``cluster`` wants to know how this one is. Raises Unavailable: it is of another, or of none yet."""
+        """Return this node's status. Raises Unavailable if the node is not a member of ``cluster``."""
         ...
 
 
@@ -57,22 +57,23 @@ class Listener:
         self,
         identity: Identity,
         address: Address,
+        *,
         accept: Accept,
         on_payload: OnPayload,
-        questions: Questions,
+        on_handshake: Callable[[Identity], None],
+        rpc: PeerRpcHandler,
         limits: PeerLimits,
-        certificates: Certificates | None = None,
+        certificates: Certificates | None,
     ) -> None:
-        """``certificates``: None: nodes speak without encryption. Else whoever shows none does not get a word in."""
+        """``on_handshake`` receives each accepted peer that reports its address. ``certificates``: None disables mTLS."""
         self._certificates = certificates
         self.identity = identity
         self._address = address
         self._accept = accept
         self._on_payload = on_payload
-        self._questions = questions
+        self._rpc = rpc
         self._limits = limits
-        self.on_greeted: Callable[[Identity], None] = lambda _: None
-        """A peer was believed, and said where it listens."""
+        self._on_handshake = on_handshake
         self._acceptors: list[Acceptor] = []
         self._connections: set[_Incoming] = set()
         self._streams: dict[tuple[NodeId, Lane], tuple[Identity, _Incoming]] = {}
@@ -155,7 +156,7 @@ class Listener:
         self._streams[connection.key] = sender, connection
         self._complained.pop(connection.host, None)
         if sender.address:
-            self.on_greeted(sender)
+            self._on_handshake(sender)
         return True
 
     def hand_on(self, connection: "_Incoming", payload: bytes) -> None:
@@ -172,15 +173,15 @@ class Listener:
         try:
             match question:
                 case frames.INTRODUCE:
-                    told = self._questions.introduced(said_from_wire(Introduction.FromString(body)))
+                    told = self._rpc.introduced(said_from_wire(Introduction.FromString(body)))
                     return said_to_wire(told).SerializeToString()
                 case frames.CHANGE:
                     request = ChangeRequest.FromString(body)
                     wish = wish_from_wire(request)
-                    reply = await self._questions.change(wish, request.cluster, handed_on=request.handed_on)
+                    reply = await self._rpc.change(wish, request.cluster, handed_on=request.handed_on)
                     return reply.SerializeToString()
                 case frames.REPORT:
-                    return self._questions.report(ReportRequest.FromString(body).cluster).SerializeToString()
+                    return self._rpc.report(ReportRequest.FromString(body).cluster).SerializeToString()
                 case _:
                     raise ValueError("this build does not know what is asked")
         except DecodeError as error:

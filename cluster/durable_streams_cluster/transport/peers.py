@@ -1,6 +1,6 @@
 """Transport between nodes: carries opaque payloads to each peer, in order, without ever making the sender wait.
 
-Each node dials each peer twice (``peer_dialer``) and takes what its peers open (``peer_listener``). What the caller may
+Each node dials each peer twice (``dialer``) and takes what its peers open (``listener``). What the caller may
 rely on:
 
 * Payloads of one kind that arrive, arrive in the order sent, each at most once, from the incarnation that is named.
@@ -13,28 +13,23 @@ rely on:
 
 import asyncio
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 import msgspec
 
-from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, MAX_PEERS, PeerLimits
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.net.tls import Certificates
-from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.telemetry.metrics import Metrics, PeerFigures
 from durable_streams_cluster.transport.dialer import Backoff, Dialer, Dialing
-from durable_streams_cluster.transport.handshake import Accept, FirstIncarnation, Identity
-from durable_streams_cluster.transport.listener import Listener, OnPayload, Questions
-from durable_streams_cluster.transport.rpc_codec import Asked
+from durable_streams_cluster.transport.handshake import Accept, Identity
+from durable_streams_cluster.transport.listener import Listener, OnPayload, PeerRpcHandler
 from durable_streams_cluster.transport.send_queue import Kind, Lane
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ReportReply
 
 __all__ = [
     "Accept",
     "Backoff",
-    "FirstIncarnation",
     "Handlers",
     "Identity",
     "Kind",
@@ -60,49 +55,30 @@ class LaneStatus(msgspec.Struct, frozen=True):
     """Why there is no stream; empty while there is one."""
 
 
-def _ignore(_: NodeId) -> None:
-    """Of no interest."""
-
-
-def _ignore_words(_: NodeId, __: str) -> None:
-    """Of no interest."""
-
-
-class NoQuestions:
-    """For a transport alone: nobody is answered."""
-
-    def introduced(self, said: Said) -> Said:
-        """See ``peer_listener.Questions``."""
-        raise ValueError("nobody answers here")
-
-    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> ChangeReply:
-        """See ``peer_listener.Questions``."""
-        return ChangeReply(result=ChangeReply.NO_LEADER, text="nobody answers here")
-
-    def report(self, cluster: str) -> ReportReply:
-        """See ``peer_listener.Questions``."""
-        raise Unavailable("nobody answers here")
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Handlers:
-    """What a node does about its peers. All are called on the loop, and must neither wait nor raise."""
+    """Callbacks of the transport. All run on the event loop and must neither block nor raise.
+
+    Attributes:
+        on_payload: A payload arrived.
+        on_lost: Payloads sent to this peer may have been lost. Called in the next loop iteration, never from ``send``.
+        on_connected: A stream to this peer opened, so ``send`` accepts payloads again.
+        accept: Decides whether to talk to a peer. Called for both inbound and outbound connections.
+        on_moved: A peer reported an address other than the one being dialed, or was not being dialed at all.
+        rpc: Answers one-shot RPCs.
+        on_stale_data_dir: A peer rejected this node, with the given reason, because its data directory was rolled back.
+        on_removed: A peer rejected this node because it was removed from the cluster.
+
+    """
 
     on_payload: OnPayload
-    """Something arrived."""
     on_lost: Callable[[NodeId], None]
-    """What was sent to this peer may be lost. Called with the next turn of the loop, never from within ``send``."""
-    on_connected: Callable[[NodeId], None] = _ignore
-    """A stream to this peer is open: what ``send`` refused may be sent now."""
-    accept: Accept = field(default_factory=FirstIncarnation)
-    """Whether an incarnation is the right one, asked of those who dial and of those who answer."""
-    on_moved: Callable[[NodeId, str], None] = _ignore_words
-    """A peer says that it listens elsewhere than where it was dialed, or was never dialed."""
-    questions: Questions = field(default_factory=NoQuestions)
-    on_told_old: Callable[[NodeId, str], None] = _ignore_words
-    """A peer refuses to speak with this node, for it has seen more of its data directory than is in it; in words."""
-    on_told_removed: Callable[[NodeId], None] = _ignore
-    """A peer refuses to speak with this node, for it was removed from the cluster, with its data directory."""
+    on_connected: Callable[[NodeId], None]
+    accept: Accept
+    on_moved: Callable[[NodeId, str], None]
+    rpc: PeerRpcHandler
+    on_stale_data_dir: Callable[[NodeId, str], None]
+    on_removed: Callable[[NodeId], None]
 
 
 class Peers:
@@ -139,19 +115,25 @@ class Peers:
         self._reports: dict[NodeId, asyncio.Handle] = {}
         self._stopped = False
         self._listener = Listener(
-            identity, listen, handlers.accept, handlers.on_payload, handlers.questions, limits, certificates
-        )
-        self._listener.on_greeted = self.found
-        self._dialing = Dialing(
             identity,
-            handlers.accept,
-            limits,
-            backoff,
-            self._lost,
-            self._connected,
-            self._told_old,
-            self._told_removed,
-            certificates,
+            listen,
+            accept=handlers.accept,
+            on_payload=handlers.on_payload,
+            on_handshake=self.found,
+            rpc=handlers.rpc,
+            limits=limits,
+            certificates=certificates,
+        )
+        self._dialing = Dialing(
+            identity=identity,
+            accept=handlers.accept,
+            limits=limits,
+            backoff=backoff,
+            lost=self._lost,
+            connected=self._connected,
+            told_old=self._told_old,
+            told_removed=self._told_removed,
+            certificates=certificates,
         )
         self._dialers: dict[tuple[NodeId, Lane], Dialer] = {}
         self._running = False
@@ -254,7 +236,7 @@ class Peers:
         return dialer is not None and dialer.send(payload, kind)
 
     def tell_all(self, payload: bytes) -> None:
-        """See ``spreading.Others``. Raft's messages come first: a peer for which much waits is left out."""
+        """See ``broadcast.Others``. Raft's messages come first: a peer for which much waits is left out."""
         for (_, lane), dialer in self._dialers.items():
             if lane is Lane.RAFT and dialer.connected and dialer.queued_bytes < WORDS_BEHIND:
                 dialer.send(payload, Kind.RAFT)
@@ -313,11 +295,11 @@ class Peers:
 
     def _told_old(self, node: NodeId, why: str) -> None:
         if not self._stopped:
-            self._handlers.on_told_old(node, why)
+            self._handlers.on_stale_data_dir(node, why)
 
     def _told_removed(self, node: NodeId) -> None:
         if not self._stopped:
-            self._handlers.on_told_removed(node)
+            self._handlers.on_removed(node)
 
     def _connected(self, node: NodeId) -> None:
         if not self._stopped:

@@ -12,23 +12,26 @@ from typing import Any
 
 import uvloop
 
+from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import PeerLimits
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.net.tls import Certificates
+from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.transport.listener import Questions
+from durable_streams_cluster.transport.handshake import Reason, Refused
+from durable_streams_cluster.transport.listener import PeerRpcHandler
 from durable_streams_cluster.transport.peers import (
     Accept,
     Backoff,
-    FirstIncarnation,
     Handlers,
     Identity,
     Kind,
     Lane,
-    NoQuestions,
     Peers,
 )
+from durable_streams_cluster.transport.rpc_codec import Asked
+from durable_streams_proto.v1.peer_pb2 import ChangeReply, ReportReply
 from tests.support.server_process import ROOT
 
 NOWHERE = Address("127.0.0.1", 1)
@@ -52,6 +55,33 @@ def run(test: Coroutine[Any, Any, None], loop: Loop = uvloop.new_event_loop) -> 
         runner.run(alone())
 
 
+class FirstIncarnation:
+    """An ``Accept`` that admits only the first data directory seen under each node name."""
+
+    def __init__(self) -> None:
+        self._known: dict[NodeId, int] = {}
+
+    def __call__(self, identity: Identity) -> Refused | None:
+        known = self._known.setdefault(identity.node, identity.incarnation)
+        if known != identity.incarnation:
+            text = f"{identity.node} was incarnation {known}, and comes as {identity.incarnation}"
+            return Refused(Reason.INCARNATION, text)
+        return None
+
+
+class NoQuestions:
+    """A ``PeerRpcHandler`` that rejects every RPC."""
+
+    def introduced(self, said: Said) -> Said:
+        raise ValueError("nobody answers here")
+
+    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> ChangeReply:
+        return ChangeReply(result=ChangeReply.NO_LEADER, text="nobody answers here")
+
+    def report(self, cluster: str) -> ReportReply:
+        raise Unavailable("nobody answers here")
+
+
 class Node:
     """A node that remembers what its transport told it, and waits for it to tell more."""
 
@@ -65,7 +95,7 @@ class Node:
         host: str = "127.0.0.1",
         port: int = 0,
         accept: Accept | None = None,
-        questions: Questions | None = None,
+        questions: PeerRpcHandler | None = None,
         certificates: Certificates | None = None,
     ) -> None:
         self.id = NodeId(name)
@@ -83,14 +113,14 @@ class Node:
         self.metrics = Metrics()
         self._changed = asyncio.Event()
         handlers = Handlers(
-            self._on_payload,
-            self._on_lost,
-            self._on_connected,
-            accept or FirstIncarnation(),
-            self._on_moved,
-            questions or NoQuestions(),
-            self._on_told_old,
-            self._on_told_removed,
+            on_payload=self._on_payload,
+            on_lost=self._on_lost,
+            on_connected=self._on_connected,
+            accept=accept or FirstIncarnation(),
+            on_moved=self._on_moved,
+            rpc=questions or NoQuestions(),
+            on_stale_data_dir=self._on_told_old,
+            on_removed=self._on_told_removed,
         )
         self.peers = Peers(
             self.identity,

@@ -7,7 +7,6 @@ from durable_streams_cluster.raft import Begun, EntryId
 from durable_streams_cluster.transport.handshake import (
     CLIENTS,
     LIFE,
-    FirstIncarnation,
     Identity,
     Reason,
     Refused,
@@ -16,6 +15,7 @@ from durable_streams_cluster.transport.handshake import (
     judge_listener,
     reason_in,
 )
+from tests.cluster.transport.harness import FirstIncarnation
 
 N1, N2, N3 = map(NodeId, ("n1", "n2", "n3"))
 OWN = Identity("c1", N1, 7)
@@ -118,11 +118,8 @@ def test_nobody_is_asked_about_a_stranger() -> None:
     assert asked == []
 
 
-def test_the_first_incarnation_is_the_one() -> None:
+def test_dialer_rejects_listener_that_accept_refuses() -> None:
     accept = FirstIncarnation()
     assert accept(Identity("c1", N2, 5)) is None
-    assert accept(Identity("c1", N3, 6)) is None
-    assert accept(Identity("c1", N2, 5)) is None
-    assert str(accept(Identity("c1", N2, 6))) == "incarnation: n2 was incarnation 5, and comes as 6"
     with pytest.raises(Refused, match=r"^incarnation: n2 was incarnation 5, and comes as 6$"):
         judge_listener(OWN, N2, accept, introduce(Identity("c1", N2, 6)))
