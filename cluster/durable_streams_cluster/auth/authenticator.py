@@ -1,7 +1,7 @@
 """Who asks: identified by what came with a request, remembered until that ends or the policy changes."""
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -13,6 +13,7 @@ from durable_streams_cluster.auth.rate_limit import Bounds, Usage
 from durable_streams_cluster.auth.scopes import Grants
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Unauthenticated
+from durable_streams_cluster.telemetry.metrics import Metric, counter
 
 SPREAD_S = 3.0
 """When all who read have to come again, they do so within that time: a change holds everywhere within five seconds."""
@@ -59,6 +60,13 @@ class Guard:
     def bounds_of(self, owner: str) -> Bounds:
         """See ``Policy``."""
         return self._policy.bounds_of(owner)
+
+    def collect_metrics(self) -> Iterator[Metric]:
+        """Yield usage counters, labelled with the name of the auth-file entry."""
+        requests = {name: each.requests for name, each in self.counted.items()}
+        yield counter("caller_requests", "Authenticated requests, by auth-file entry.", requests, "caller")
+        appended = {name: each.appended for name, each in self.counted.items()}
+        yield counter("caller_append_bytes", "Bytes of attempted appends, by auth-file entry.", appended, "caller")
 
     def judge_again(self) -> None:
         """Believe nobody any more because of what was found before."""

@@ -136,7 +136,6 @@ class Driver:
         try:
             packet = codec.unpack(payload)
         except CorruptData as error:
-            self._metrics.peer_unreadable += 1
             log.warning("%s sent what cannot be read: %s", sender, error)
             return
         if self._held is not None and self.replica.group.waiting_messages > MAX_WAITING_MESSAGES:

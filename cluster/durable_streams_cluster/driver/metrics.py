@@ -1,6 +1,7 @@
-"""What is counted and read of a node's streams for ``/metrics``, beside what the driver counts itself."""
+"""Prometheus metrics for Raft, write admission and storage."""
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterator, Mapping
 
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import StorageError
@@ -11,86 +12,110 @@ from durable_streams_cluster.replica.snapshots import SnapshotInstalled, Snapsho
 from durable_streams_cluster.replica.state_hash import Differs
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.telemetry.metrics import FollowerFigures, Metrics
+from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge, write_path_gauges
+
+_DISK_HELP: Mapping[str, str] = {
+    "free_bytes": "Free bytes on the file system of the data directory.",
+    "size_bytes": "Size of the file system of the data directory.",
+    "reserve_bytes": "Free bytes below which appends are rejected.",
+    "refusing": "1 while the disk is so full that this node rejects appends when it leads.",
+}
+_EVENT_HELP: Mapping[str, str] = {
+    "leader_changes": "Leader changes that this node observed, including the loss of a leader.",
+    "snapshots_sent": "Snapshots sent completely to other nodes.",
+    "snapshots_sent_bytes": "Bytes of snapshots sent completely to other nodes.",
+    "snapshots_installed": "Snapshots received and installed.",
+    "replicas_differ": "State hash mismatches between this node and another member.",
+}
 
 
-class Figures:
-    """Of one node, from when it is of a cluster."""
+class DriverCollector:
+    """Collects the metrics of a node that has joined a cluster. Register :meth:`collect` with ``Metrics``."""
 
-    def __init__(self, driver: Driver, kv: Kv, clock: Clock, metrics: Metrics, cluster: str) -> None:
-        """``metrics`` read it from now on, and it hears of events."""
+    def __init__(self, driver: Driver, *, kv: Kv, clock: Clock, cluster: str) -> None:
         self._driver = driver
+        self._kv = kv
         self._clock = clock
-        self._metrics = metrics
+        self._cluster = cluster
+        self._events: Counter[str] = Counter()
         self._oldest: tuple[Index, int | None] = (Index(0), None)
-        """The oldest log entry that was seen last, and when it was made."""
+        """Cached index and wall time of the oldest log entry."""
+        driver.watchers.append(self._count_event)
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the current metric families."""
+        driver = self._driver
         group = driver.replica.group
-        metrics.inflight_bytes = lambda: driver.admission.inflight_bytes
         core = group.core
-        metrics.wall_clock_doubted = lambda: int(
-            driver.wall.doubted or (group.leads and core.clocks.is_doubted(core.membership.voters, *driver.now()))
+        identity = {(self._cluster, str(group.place.node)): 1}
+        yield gauge("cluster_info", "Cluster ID and node name; always 1.", identity, "cluster", "node")
+        yield from write_path_gauges(
+            inflight_bytes=driver.admission.inflight_bytes,
+            proposals_pending=driver.admission.waiting,
+            clock_untrusted=driver.wall.doubted
+            or (group.leads and core.clocks.is_doubted(core.membership.voters, *driver.now())),
+            follower_disk_full=not group.leads and core.room is Room.NONE,
         )
-        metrics.proposals_pending = lambda: driver.admission.waiting
-        if isinstance(kv, RocksKv):
-            metrics.store = lambda: {} if driver.failure is not None else kv.properties()
-        metrics.syncs_to_disk = isinstance(kv, RocksKv)
-        metrics.disk = driver.space.metrics
-        metrics.takes_no_entries = lambda: int(not group.leads and group.core.room is Room.NONE)
-        metrics.identity = lambda: (cluster, group.place.node)
-        metrics.raft = self._raft
-        metrics.followers = self._followers
-        driver.watchers.append(self._count)
+        yield from self._storage()
+        yield from self._raft()
 
-    def _count(self, event: object) -> None:
-        happened = self._metrics.raft_events
-        match event:
-            case LeaderChanged():
-                happened["leader_changes"] += 1
-            case SnapshotSent(size=size):
-                happened["snapshots_sent"] += 1
-                happened["snapshots_sent_bytes"] += size
-            case SnapshotInstalled():
-                happened["snapshots_installed"] += 1
-            case Differs():
-                happened["replicas_differ"] += 1
-            case _:
-                pass
+    def _storage(self) -> Iterator[Metric]:
+        durable_help = "1 if acknowledged writes are fsynced to disk; 0 in in-memory mode."
+        yield gauge("syncs_to_disk", durable_help, isinstance(self._kv, RocksKv))
+        if isinstance(self._kv, RocksKv) and self._driver.failure is None:
+            for name, value in sorted(self._kv.properties().items()):
+                yield gauge(f"store_{name}", f"RocksDB property: {name.replace('_', ' ')}.", value)
+        for name, value in sorted(self._driver.space.metrics().items()):
+            yield gauge(f"disk_{name}", _DISK_HELP[name], value)
 
-    def _raft(self) -> Mapping[str, float]:
+    def _raft(self) -> Iterator[Metric]:
         group = self._driver.replica.group
         core, log = group.core, group.core.log
-        figures: dict[str, float] = {
-            "is_leader": int(core.role is Role.LEADER),
-            "has_leader": int(core.leader is not None),
-            "is_voter": int(group.place.node in core.membership.voters),
-            "voters": len(core.membership.voters),
-            "term": core.term,
-            "committed_index": log.committed,
-            "applied_index": log.applied,
-            "durable_index": log.durable,
-            "log_first_index": log.first,
-            "log_last_index": log.last,
-            "feature_level": core.level,
-        }
-        if (oldest_ms := self._oldest_ms(log.first)) is not None:
-            figures["log_oldest_entry_age_seconds"] = max(0, self._clock.wall_ms() - oldest_ms) / 1000
-        return figures
+        yield gauge("raft_is_leader", "1 while this node is the leader.", core.role is Role.LEADER)
+        yield gauge("raft_has_leader", "1 while this node knows a leader.", core.leader is not None)
+        yield gauge("raft_is_voter", "1 while this node is a voter.", group.place.node in core.membership.voters)
+        yield gauge("raft_voters", "Number of voters.", len(core.membership.voters))
+        yield gauge("raft_term", "Current Raft term.", core.term)
+        yield gauge("raft_committed_index", "Highest log index that this node knows to be committed.", log.committed)
+        yield gauge("raft_applied_index", "Highest log index applied to the state machine.", log.applied)
+        yield gauge("raft_durable_index", "Highest log index that is durable on this node.", log.durable)
+        yield gauge("raft_log_first_index", "Index of the oldest retained log entry.", log.first)
+        yield gauge("raft_log_last_index", "Index of the newest log entry.", log.last)
+        yield gauge("raft_feature_level", "Feature level that this node writes when it leads.", core.level)
+        if (oldest_ms := self._oldest_entry_wall_ms(log.first)) is not None:
+            age_s = max(0, self._clock.wall_ms() - oldest_ms) / 1000
+            yield gauge("raft_log_oldest_entry_age_seconds", "Age of the oldest retained log entry.", age_s)
 
-    def _oldest_ms(self, first: Index) -> int | None:
-        """When the oldest entry was made (wall); None: that cannot be read, and whoever needs it will say so."""
+        status = core.status()
+        followers = status.followers.items() if status.role is Role.LEADER else ()
+        lag = {str(peer): max(0, status.committed - each.match) for peer, each in followers}
+        lag_help = "Leader only: committed entries that the follower has not acknowledged."
+        yield gauge("raft_follower_lag_entries", lag_help, lag, "peer")
+        active = {str(peer): each.active for peer, each in followers}
+        yield gauge("raft_follower_heard", "Leader only: 1 while the follower responds.", active, "peer")
+        for name, help_text in _EVENT_HELP.items():
+            yield counter(f"raft_{name}", help_text, self._events[name])
+
+    def _oldest_entry_wall_ms(self, first: Index) -> int | None:
+        """Return the wall time of the oldest log entry, or None if there is none or it cannot be read."""
         if first != self._oldest[0] and self._driver.failure is None:
             try:
                 entry = self._driver.replica.group.log.entry(first)
-            except StorageError:
+            except StorageError:  # Reported by whichever operation needs the entry; a scrape must not fail.
                 return None
             self._oldest = (first, entry.wall_ms if entry is not None else None)
         return self._oldest[1]
 
-    def _followers(self) -> Mapping[str, FollowerFigures]:
-        status = self._driver.replica.group.core.status()
-        if status.role is not Role.LEADER:
-            return {}
-        return {
-            peer: FollowerFigures(max(0, status.committed - each.match), int(each.active))
-            for peer, each in status.followers.items()
-        }
+    def _count_event(self, event: object) -> None:
+        match event:
+            case LeaderChanged():
+                self._events["leader_changes"] += 1
+            case SnapshotSent(size=size):
+                self._events["snapshots_sent"] += 1
+                self._events["snapshots_sent_bytes"] += size
+            case SnapshotInstalled():
+                self._events["snapshots_installed"] += 1
+            case Differs():
+                self._events["replicas_differ"] += 1
+            case _:
+                pass

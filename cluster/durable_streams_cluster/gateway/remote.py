@@ -6,7 +6,7 @@ answered from the tail of their stream (``tails``), and others of the same are a
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any
 
@@ -22,6 +22,7 @@ from durable_streams_cluster.gateway.tailer import Tails
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
+from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge, write_path_gauges
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +54,17 @@ class RemoteStreams:
         """The newest read of each place that is under way."""
         self._following: dict[_Place, _Read] = {}
         """The one that begins when that has ended, for all who came since."""
+
+    def collect_metrics(self) -> Iterator[Metric]:
+        """Yield the gateway's write path and upstream metrics."""
+        yield from write_path_gauges(
+            inflight_bytes=self.inflight_bytes,
+            proposals_pending=self.waiting,
+            clock_untrusted=False,
+            follower_disk_full=False,
+        )
+        yield gauge("upstream_tails", "Streams followed upstream, each shared by all local readers.", len(self.tails))
+        yield counter("upstream_broken", "Upstream follows that failed and were resumed.", self.tails.broken)
 
     async def aclose(self) -> None:
         """Read no more. The transport is the caller's."""

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import socket
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from email.utils import formatdate
 from typing import Any, cast
 
@@ -23,6 +23,7 @@ from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_server.connection import Connection, SharedState
 from durable_streams_cluster.net.listener import Acceptor, Secured, bound_unsent, listen
+from durable_streams_cluster.telemetry.metrics import Collector, Metric, counter, gauge
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 """An ASGI 3 application, whatever names it gives to scope, receive and send."""
@@ -205,3 +206,16 @@ class HttpServer:
             connection.check(self.state.now_ms)
         if start + SWEEP_BATCH < len(connections):
             asyncio.get_running_loop().call_soon(self._sweep_some, connections, start + SWEEP_BATCH)
+
+
+def connection_collector(*servers: HttpServer) -> Collector:
+    """Return a metrics collector for the connections of all HTTP listeners of a process."""
+
+    def collect() -> Iterator[Metric]:
+        open_now = {server.name: server.connections for server in servers}
+        yield gauge("http_connections", "Open HTTP connections.", open_now, "listener")
+        refused = {(server.name, reason): count for server in servers for reason, count in server.refused.items()}
+        help_text = "Connections closed by a limit, by reason (an HTTP status, idle, slow_reader or drain)."
+        yield counter("http_connections_refused", help_text, refused, "listener", "reason")
+
+    return collect

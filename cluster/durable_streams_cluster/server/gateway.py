@@ -30,7 +30,7 @@ from durable_streams_cluster.gateway.broadcast import SharedWords
 from durable_streams_cluster.gateway.remote import RemoteStreams
 from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.http_api.tracing import Traced
-from durable_streams_cluster.http_server.server import HttpServer
+from durable_streams_cluster.http_server.server import HttpServer, connection_collector
 from durable_streams_cluster.server.features import build_gateway_features
 from durable_streams_cluster.server.security import Look, Security
 from durable_streams_cluster.telemetry.health import HealthApp
@@ -156,7 +156,7 @@ class Gateway:
         self.metrics = Metrics()
         streams = self.streams = RemoteStreams(transport, limits)
         self._security = security
-        security.shown_in(self.metrics)
+        self.metrics.register(security.collect_metrics)
         words = self._words = SharedWords(transport)
         features = self._features = build_gateway_features(
             GatewayContext(
@@ -183,10 +183,8 @@ class Gateway:
         health = HealthApp({"cluster": self._reach.check, "draining": self._not_draining}, self.metrics)
         few = replace(limits, max_connections=OPS_CONNECTIONS)
         self.ops = HttpServer(health, config.ops.host, config.ops.port, few, name="ops", secured=security.operators)
-        self.metrics.servers.update(http=http, ops=self.ops)
-        self.metrics.inflight_bytes = lambda: streams.inflight_bytes
-        self.metrics.proposals_pending = lambda: streams.waiting
-        self.metrics.upstream = lambda: {"tails": len(streams.tails), "broken": streams.tails.broken}
+        self.metrics.register(connection_collector(http, self.ops))
+        self.metrics.register(streams.collect_metrics)
         self._looking: list[asyncio.Task[None]] = []
 
     async def start(self, on_ready: Callable[[Addresses], None]) -> None:

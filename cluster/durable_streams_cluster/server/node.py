@@ -21,7 +21,7 @@ from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHan
 from durable_streams_cluster.grpc_api.server import GrpcServer
 from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.tracing import Traced
-from durable_streams_cluster.http_server.server import HttpServer
+from durable_streams_cluster.http_server.server import HttpServer, connection_collector
 from durable_streams_cluster.membership.manager import Belonging
 from durable_streams_cluster.membership.topology import Whereabouts
 from durable_streams_cluster.server import open_store
@@ -36,7 +36,7 @@ from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.health import HealthApp, failing, shown
-from durable_streams_cluster.telemetry.metrics import CollectorWatch, Metrics
+from durable_streams_cluster.telemetry.metrics import GcPauseMonitor, Metrics
 from durable_streams_cluster.telemetry.tracing import traces
 from durable_streams_cluster.transport.broadcast import Spreading
 from durable_streams_cluster.transport.handshake import Identity
@@ -177,12 +177,12 @@ class Node:
             limits=GrpcLimits.of(config.limits),
             metrics=self.metrics,
         )
-        security.shown_in(self.metrics)
+        self.metrics.register(security.collect_metrics)
         few = replace(config.limits, max_connections=OPS_CONNECTIONS)
         health = HealthApp(self._ready, self.metrics)
         ops = config.listen.ops
         self._ops = HttpServer(health, ops.host, ops.port, few, name="ops", secured=security.operators)
-        self._pauses = CollectorWatch(self._clock.steady_ns, self.metrics.gc_pause_seconds)
+        self._pauses = GcPauseMonitor(self._clock.steady_ns, self.metrics.gc_pause_seconds)
         self._watching: asyncio.Task[None] | None = None
         self._serving: Serving | None = None
         """Once it is known of which cluster this node is."""
@@ -220,7 +220,7 @@ class Node:
         http.state.origins = self._config.origins
         serving.attach(http)
         self._ready |= serving.checks
-        self.metrics.servers.update(http=http, ops=self._ops)
+        self.metrics.register(connection_collector(http, self._ops))
         asks = self._contacts if self._belonging is not None else None
         reports = Reports(self._stored, serving.driver, self._standing, asks)
         self._operating.attach(reports)

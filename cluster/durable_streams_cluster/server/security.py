@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 
 from durable_streams_cluster.auth.authenticator import Guard
@@ -10,7 +10,7 @@ from durable_streams_cluster.auth.reloader import AuthFile
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.config.schema import TlsFiles
 from durable_streams_cluster.net.tls import Certificates
-from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.metrics import Metric, gauge
 
 LOOK_S = 1.0
 """What changes holds within five seconds, with ``access.guard.SPREAD_S``."""
@@ -46,13 +46,13 @@ class Security:
         """With which tokens are made now, if the auth-file has one."""
         return self._auth.policy.signing_key if self._auth is not None else None
 
-    def shown_in(self, metrics: Metrics) -> None:
-        """Let who is known, and when certificates end, be seen."""
-        guard = self.guard
-        if guard is not None:
-            metrics.callers = lambda: guard.counted
-        shown = {"clients": self.clients, "peers": self.peers}
-        metrics.certificate_ends_s = lambda: {name: each.ends_s for name, each in shown.items() if each is not None}
+    def collect_metrics(self) -> Iterator[Metric]:
+        """Yield per-principal usage and certificate expiry times."""
+        if self.guard is not None:
+            yield from self.guard.collect_metrics()
+        certificates = {"clients": self.clients, "peers": self.peers}
+        expiry = {name: each.ends_s for name, each in certificates.items() if each is not None}
+        yield gauge("certificate_ends_seconds", "Expiry time of the certificate, in Unix seconds.", expiry, "of")
 
     async def watch(self, pause: Callable[[float], Awaitable[object]] = asyncio.sleep) -> None:
         """Take over what changes, until cancelled; ``pause`` waits between two looks, in seconds."""

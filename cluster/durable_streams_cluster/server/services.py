@@ -14,7 +14,7 @@ from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.driver.metrics import Figures
+from durable_streams_cluster.driver.metrics import DriverCollector
 from durable_streams_cluster.driver.write_tracing import Steps
 from durable_streams_cluster.features.interface import NodeContext
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
@@ -130,7 +130,7 @@ class Serving:
         self.controls = features.controls
         self.rpc_handlers: RpcHandlers = features.rpc_handlers
         self._calls = calls
-        Figures(driver, kv, clock, metrics, stored.cluster)
+        metrics.register(DriverCollector(driver, kv=kv, clock=clock, cluster=stored.cluster).collect)
         self._chores = Jobs(
             driver,
             self.streams,

@@ -5,11 +5,11 @@ asks the checks it was given and is 503 while one of them says no: traffic goes 
 ``?verbose`` lists the checks; what is listed is for operators, so this listener is not for the public.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, MutableMapping
 from typing import Any
 from urllib.parse import parse_qs
 
-from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.metrics import CONTENT_TYPE, Metric, Metrics, gauge
 
 Check = Callable[[], tuple[bool, str]]
 """Returns whether all is well, and a few words on it. Called on each probe: quick, and without waiting."""
@@ -34,7 +34,7 @@ class HealthApp:
     def __init__(self, ready: Mapping[str, Check], metrics: Metrics, live: Mapping[str, Check] | None = None) -> None:
         self._checks = {"/readyz": ready, "/livez": live or {}}
         self._metrics = metrics
-        metrics.checks = lambda: {name: ok for name, ok, _ in _results(ready)}
+        metrics.register(self._collect_metrics)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer one request (ASGI)."""
@@ -53,13 +53,17 @@ class HealthApp:
         await send({"type": "http.response.start", "status": status, "headers": headers})
         await send({"type": "http.response.body", "body": body})
 
+    def _collect_metrics(self) -> Iterator[Metric]:
+        passing = {name: ok for name, ok, _ in _results(self._checks["/readyz"])}
+        yield gauge("ready", "1 while this /readyz check passes.", passing, "check")
+
     def _answer(self, method: str, path: str, query: bytes) -> tuple[int, str, bytes]:
         if path not in self._checks and path != "/metrics":
             return 404, _TEXT, b"here are /livez, /readyz and /metrics\n"
         if method not in ("GET", "HEAD"):
             return 405, _TEXT, b"method not allowed\n"
         if path == "/metrics":
-            return 200, self._metrics.content_type, self._metrics.render()
+            return 200, CONTENT_TYPE, self._metrics.render()
         verbose = "verbose" in parse_qs(query.decode("latin-1"), keep_blank_values=True)
         return _report(self._checks[path], verbose)
 

@@ -12,7 +12,7 @@ rely on:
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 import msgspec
@@ -21,7 +21,7 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, MAX_PEERS, PeerLimits
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.net.tls import Certificates
-from durable_streams_cluster.telemetry.metrics import Metrics, PeerFigures
+from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, gauge
 from durable_streams_cluster.transport.dialer import Backoff, Dialer, Dialing
 from durable_streams_cluster.transport.handshake import Accept, Identity
 from durable_streams_cluster.transport.listener import Listener, OnPayload, PeerRpcHandler
@@ -140,9 +140,7 @@ class Peers:
         self._ending: set[asyncio.Task[None]] = set()
         """Dialers of former peers."""
         self._set(self._addresses)
-        metrics.peers = self._figures
-        metrics.peer_rejected = self._listener.rejected
-        metrics.peer_received_bytes = self._listener.received_bytes
+        metrics.register(self._collect_metrics)
 
     @property
     def port(self) -> int:
@@ -276,13 +274,21 @@ class Peers:
         address = str(self._addresses[node])
         return LaneStatus(address, dialer.connected, dialer.queued_bytes, dialer.dropped, dialer.last_error)
 
-    def _figures(self) -> dict[tuple[str, str], PeerFigures]:
-        return {
-            (node, lane.value): PeerFigures(
-                int(dialer.connected), dialer.queued_bytes, dialer.sent_bytes, dialer.sent_payloads, dialer.dropped
-            )
-            for (node, lane), dialer in self._dialers.items()
-        }
+    def _collect_metrics(self) -> Iterator[Metric]:
+        def by_stream(read: Callable[[Dialer], int]) -> dict[tuple[str, str], int]:
+            return {(node, lane.value): read(dialer) for (node, lane), dialer in self._dialers.items()}
+
+        for family, name, help_text, samples in (
+            (gauge, "connected", "1 while this stream to the peer is open.", by_stream(lambda d: d.connected)),
+            (gauge, "queued_bytes", "Bytes queued for the peer.", by_stream(lambda d: d.queued_bytes)),
+            (counter, "sent_bytes", "Payload bytes sent to the peer.", by_stream(lambda d: d.sent_bytes)),
+            (counter, "sent_payloads", "Payloads sent to the peer.", by_stream(lambda d: d.sent_payloads)),
+            (counter, "dropped_payloads", "Payloads dropped instead of sent.", by_stream(lambda d: d.dropped)),
+        ):
+            yield family(f"peer_{name}", help_text, samples, "peer", "stream")
+        received = {str(node): size for node, size in self._listener.received_bytes.items()}
+        yield counter("peer_received_bytes", "Payload bytes received from the peer.", received, "peer")
+        yield counter("peer_rejected", "Inbound peer streams rejected, by reason.", self._listener.rejected, "reason")
 
     def _lost(self, node: NodeId) -> None:
         """Report it with the next turn of the loop: whoever sends is in the midst of something, and may send more."""

@@ -2,35 +2,50 @@
 
 import asyncio
 
+import pytest
+
 from durable_streams_cluster.common.ids import Index, NodeId, Term
-from durable_streams_cluster.driver.metrics import Figures
+from durable_streams_cluster.driver.metrics import DriverCollector
 from durable_streams_cluster.raft import EntryId, LeaderChanged
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.replica.state_hash import Differs
-from durable_streams_cluster.telemetry.metrics import RAFT_HELP, Metrics
+from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.support.fake_followers import NEXT, OTHER, leading
+from tests.support.metrics import scrape
 from tests.support.virtual_time_node import SimulatedClock, StallingKv, World, append, create, simulate, started
 
 
-def figures_of(world: World) -> Figures:
-    return Figures(world.driver, world.kv, world.clock, world.metrics, "c-1")
+def registered(world: World) -> Metrics:
+    world.metrics.register(DriverCollector(world.driver, kv=world.kv, clock=world.clock, cluster="c-1").collect)
+    return world.metrics
 
 
-def test_a_node_that_is_alone_leads_and_its_indices_move() -> None:
+def test_single_node_reports_leadership_and_advancing_indexes() -> None:
     async def main() -> None:
         world = await started()
-        figures_of(world)
-        before = world.metrics.raft()
-        assert set(before) <= set(RAFT_HELP)
-        assert (before["is_leader"], before["has_leader"], before["is_voter"], before["voters"]) == (1, 1, 1, 1)
-        assert world.metrics.identity() == ("c-1", "n1")
+        metrics = registered(world)
+        before = scrape(metrics)
+        assert [before[f"raft_{name}{{}}"] for name in ("is_leader", "has_leader", "is_voter", "voters")] == [1] * 4
+        assert (before["cluster_info{cluster=c-1,node=n1}"], before["syncs_to_disk{}"]) == (1, 0)
+        assert before["inflight_bytes{}"] == before["proposals_pending{}"] == before["raft_snapshots_sent_total{}"] == 0
         await world.streams.create(create("s"))
         await asyncio.sleep(90)
         await world.streams.append(append("s"))
-        after = world.metrics.raft()
-        assert after["applied_index"] == after["committed_index"] == before["applied_index"] + 2
-        assert after["log_oldest_entry_age_seconds"] >= 90
-        assert world.metrics.followers() == {}
+        after = scrape(metrics)
+        assert after["raft_applied_index{}"] == after["raft_committed_index{}"] == before["raft_applied_index{}"] + 2
+        assert after["raft_log_oldest_entry_age_seconds{}"] >= 90
+        assert not any(name.startswith(("raft_follower", "disk_")) for name in after)
+
+    simulate(main)
+
+
+def test_reports_disk_space(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        world = await started()
+        disk = {"free_bytes": 7, "size_bytes": 9, "reserve_bytes": 8, "refusing": 1}
+        monkeypatch.setattr(world.driver.space, "metrics", lambda: disk)
+        found = scrape(registered(world))
+        assert {name: found[f"disk_{name}{{}}"] for name in disk} == disk
 
     simulate(main)
 
@@ -39,15 +54,15 @@ def test_a_leader_shows_how_far_behind_each_follower_is() -> None:
     async def main() -> None:
         driver, others = await leading()
         metrics = Metrics()
-        Figures(driver, StallingKv(), SimulatedClock(), metrics, "c-1")
+        metrics.register(DriverCollector(driver, kv=StallingKv(), clock=SimulatedClock(), cluster="c-1").collect)
         others.leave(OTHER)
         await asyncio.sleep(10)
         for number in range(3):
             driver.propose(create(f"s{number}"), 10)
             await asyncio.sleep(1)
-        figures = metrics.followers()
-        assert (figures[NEXT].lag_entries, figures[NEXT].heard) == (0, 1)
-        assert (figures[OTHER].lag_entries, figures[OTHER].heard) == (3, 0)
+        found = scrape(metrics)
+        assert [found[f"raft_follower_lag_entries{{peer={peer}}}"] for peer in (NEXT, OTHER)] == [0, 3]
+        assert [found[f"raft_follower_heard{{peer={peer}}}"] for peer in (NEXT, OTHER)] == [1, 0]
 
     simulate(main)
 
@@ -55,7 +70,7 @@ def test_a_leader_shows_how_far_behind_each_follower_is() -> None:
 def test_what_happens_is_counted() -> None:
     async def main() -> None:
         world = await started()
-        figures_of(world)
+        metrics = registered(world)
         last = EntryId(Term(1), Index(9))
         for event in (
             LeaderChanged(NodeId("n2"), Term(2)),
@@ -66,12 +81,14 @@ def test_what_happens_is_counted() -> None:
         ):
             for watch in world.driver.watchers:
                 watch(event)
-        assert world.metrics.raft_events == {
+        expected = {
             "leader_changes": 2,
             "snapshots_sent": 1,
             "snapshots_sent_bytes": 1000,
             "snapshots_installed": 1,
             "replicas_differ": 1,
         }
+        found = scrape(metrics)
+        assert {name: found[f"raft_{name}_total{{}}"] for name in expected} == expected
 
     simulate(main)

@@ -8,6 +8,8 @@ more.
 import asyncio
 import contextlib
 import logging
+from collections import Counter
+from collections.abc import Iterator
 from enum import Enum
 from random import Random
 from typing import NamedTuple, Protocol
@@ -28,7 +30,7 @@ from durable_streams_cluster.features.subscriptions.signing import DAY_MS, Keyri
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
-from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, gauge
 
 LOOK_S = 0.1
 """So soon a new leader begins."""
@@ -122,7 +124,7 @@ class Waking:
         self._hooks = hooks
         self._clock = clock
         self._random = random
-        self._metrics = metrics
+        self._webhook_outcomes: Counter[str] = Counter()
         self._led: Term | None = None
         """In which term this node leads, and knows what the leaders before it wrote."""
         self._former: set[str] = set()
@@ -131,7 +133,7 @@ class Waking:
         self._posts: set[asyncio.Task[None]] = set()
         self._places = Places(AT_A_TIME)
         self._subscribed.on_change.append(self.look)
-        metrics.subscriptions = self._figures
+        metrics.register(self._collect_metrics)
 
     async def run(self) -> None:
         """For ever, until cancelled."""
@@ -176,9 +178,11 @@ class Waking:
             attended = self._attended[known] = _Attended()
             attended.task = asyncio.ensure_future(self._attend(known, attended))
 
-    def _figures(self) -> dict[str, int]:
-        there = self._subscribed.by_name.values()
-        return {"all": len(there), "pending": sum(bool(known.pending) for known in there)}
+    def _collect_metrics(self) -> Iterator[Metric]:
+        subscriptions = self._subscribed.by_name.values()
+        counts = {"all": len(subscriptions), "pending": sum(bool(each.pending) for each in subscriptions)}
+        yield gauge("subscriptions", "Subscriptions: all, and those with pending work.", counts, "state")
+        yield counter("webhooks", "Webhook deliveries, by outcome.", self._webhook_outcomes, "outcome")
 
     def _is_led(self, known: Known) -> bool:
         leads = self._led is not None and self._group.can_read and self._group.core.term == self._led
@@ -283,7 +287,7 @@ class Waking:
         except Exception:  # Were nothing written down, nobody would be told again.
             log.exception("subscription %s could not be told", known.id)
             heard = Heard.FAILED
-        self._metrics.webhooks[heard.value] += 1
+        self._webhook_outcomes[heard.value] += 1
         while self._is_led(known):  # Else whoever leads tells it again.
             try:
                 await self._subscriptions.change(known.id, lambda now: (self._after(now, lease, work, heard), None))

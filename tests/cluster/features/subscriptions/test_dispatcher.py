@@ -11,6 +11,7 @@ from durable_streams_cluster.features.subscriptions import dispatcher
 from durable_streams_cluster.features.subscriptions.dispatcher import Answered, Unreached
 from durable_streams_cluster.streams.commands import Append
 from tests.cluster.features.subscriptions.harness import HOOK, URL, Office, done, play, pull, taken, webhook
+from tests.support.metrics import scrape
 
 
 def test_a_webhook_is_told_of_what_is_new_and_only_of_that() -> None:
@@ -35,7 +36,8 @@ def test_a_webhook_is_told_of_what_is_new_and_only_of_that() -> None:
         await asyncio.sleep(1)
         assert [each["path"] for each in office.hooks[-1][2]["streams"]] == ["a/old"]
         assert office.hooks[-1][2]["generation"] == 2
-        assert office.world.metrics.webhooks == {"done": 2}
+        outcomes = {name: n for name, n in scrape(office.world.metrics).items() if name.startswith("webhooks_total")}
+        assert outcomes == {"webhooks_total{outcome=done}": 2}
 
     play(main)
 
