@@ -1,32 +1,84 @@
-"""Options and fixtures that all tests share."""
+"""Options, fixtures and tier checks shared by all tests. ``tests/README.md`` describes the tiers."""
+
+import re
+import subprocess
+import tempfile
+from collections.abc import Generator, Iterator
+from pathlib import Path
+from typing import Any
 
 import httpx
 import hypothesis
 import pytest
 
+ROOT = Path(__file__).parents[1]
+SERVER_COMMAND = re.compile(r"durable.streams.* (serve|gateway|cluster up)( |$)|tests\.\S+ .*serve( |$)")
+
 hypothesis.settings.register_profile("shared-machine", deadline=None, derandomize=True)
 hypothesis.settings.load_profile("shared-machine")
-# Of every request that says nothing else: five seconds are too few for a machine that stands still now and then.
-for _part in ("connect", "read", "write", "pool"):
-    setattr(httpx._config.DEFAULT_TIMEOUT_CONFIG, _part, 60.0)
+# The default timeout of httpx, 5 seconds, is too short for a shared machine that stalls occasionally.
+for _phase in ("connect", "read", "write", "pool"):
+    setattr(httpx._config.DEFAULT_TIMEOUT_CONFIG, _phase, 60.0)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("durable streams")
-    group.addoption("--rewrite", action="store_true", help="accept what the scripts in testdata/ print now")
-    group.addoption("--seed", type=int, help="run simulations with this one seed: replay a failure")
-    group.addoption("--seeds", type=int, default=20, help="run simulations with this many seeds (default %(default)s)")
-
-
-@pytest.fixture
-def rewrite(request: pytest.FixtureRequest) -> bool:
-    """Whether scripts accept the new output."""
-    return bool(request.config.getoption("--rewrite"))
+    group.addoption("--rewrite", action="store_true", help="overwrite expected output in testdata/ and golden files")
+    group.addoption("--seed", type=int, help="run seeded tests with this seed only, to replay a failure")
+    group.addoption("--seeds", type=int, default=20, help="run seeded tests with this many seeds (default %(default)s)")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """A test that takes ``seed`` runs once for each; the seed is in the test's name."""
+    """Run each test that has a ``seed`` argument once per seed."""
     if "seed" in metafunc.fixturenames:
         one, count = metafunc.config.getoption("--seed"), metafunc.config.getoption("--seeds")
         seeds = range(count) if one is None else [one]
         metafunc.parametrize("seed", seeds, ids=[f"seed={number}" for number in seeds])
+
+
+@pytest.hookimpl(tryfirst=True)  # Before `-m` deselects anything.
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Reject a nightly marker whose part no Makefile target selects, because its test would never run."""
+    parts = re.findall(
+        r"^nightly-([\w-]+):.*\n(?:\t.*\n)*?\t\$\(NIGHTLY\)", (ROOT / "Makefile").read_text(), re.MULTILINE
+    )
+    for item in items:
+        for marker in item.iter_markers("nightly"):
+            if marker.kwargs.get("part") not in parts:
+                raise pytest.UsageError(f"{item.nodeid}: nightly(part=...) must name one of: {', '.join(parts)}")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Fail a test that starts a server process, itself or in a fixture, unless it is marked accordingly."""
+    if item.get_closest_marker("integration") or item.get_closest_marker("nightly"):
+        return (yield)
+    start = subprocess.Popen.__init__
+
+    def start_unless_server(process: subprocess.Popen[Any], args: Any, *rest: Any, **options: Any) -> None:
+        command = " ".join(map(str, args)) if isinstance(args, list | tuple) else str(args)
+        if SERVER_COMMAND.search(command):
+            pytest.fail(f"unit tests must not start a server: add @pytest.mark.integration (command: {command})")
+        start(process, args, *rest, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(subprocess.Popen, "__init__", start_unless_server)
+        return (yield)
+
+
+@pytest.fixture
+def rewrite(request: pytest.FixtureRequest) -> bool:
+    """Return whether to overwrite expected output instead of comparing with it."""
+    return bool(request.config.getoption("--rewrite"))
+
+
+@pytest.fixture
+def tmp_path(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
+    """Yield pytest's temporary directory, which may be on tmpfs, or one in the checkout for ``real_disk`` tests."""
+    if request.node.get_closest_marker("real_disk") is None:
+        yield tmp_path
+        return
+    parent = ROOT / ".cache" / "tmp"
+    parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=parent) as folder:
+        yield Path(folder)

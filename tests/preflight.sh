@@ -1,21 +1,22 @@
 #!/bin/sh
-# What this machine must have; says what is missing, with the one command that installs it.
+# Check the prerequisites of the build and the tests. If one is missing, print the command that installs it.
 #
-#   sh tests/preflight.sh [PROGRAM...]             prints the Python to use; each PROGRAM must be on PATH
-#   sh tests/preflight.sh --node                   exits 0 when node (20 or newer) and npm are on PATH
-#   sh tests/preflight.sh --room GIB               so much room is free here and for temporary files
-#   sh tests/preflight.sh --debian PROGRAM=PACKAGE...  installs what is missing (root), or says how
+#   sh tests/preflight.sh [PROGRAM...]                 print the Python to use; each PROGRAM must be on PATH
+#   sh tests/preflight.sh --node                       succeed if Node.js 20 or newer and npm are on PATH
+#   sh tests/preflight.sh --free-space GIB             succeed if the checkout and TMPDIR each have GIB free
+#   sh tests/preflight.sh --tmpfs                      create and print a directory on tmpfs, if there is enough space
+#   sh tests/preflight.sh --debian PROGRAM=PACKAGE...  install missing programs as root, else print the command
 #
-# PYTHON=... in the environment chooses the Python. Only `--debian` changes the machine.
+# The PYTHON environment variable selects the interpreter. Only --debian installs anything.
 set -u
 
-fits() { # fits PYTHON CODE: a name on PATH is not enough, since a pyenv shim may only fail
+runs() { # runs PYTHON CODE. Being on PATH is not enough: a pyenv shim fails if its version is not selected.
     "$1" -c "$2" </dev/null >/dev/null 2>&1
 }
 VERSION='import sys; sys.exit(not ((3, 11) <= sys.version_info < (3, 15) and sys.implementation.name == "cpython"))'
 VENV='import ensurepip, venv'
 
-advise() { # advise REASON PACKAGE...: the one command, as this machine would take it
+advise() { # advise WHAT PACKAGE... Print the install command for this machine and exit.
     reason=$1
     shift
     if ! command -v apt-get >/dev/null 2>&1; then
@@ -40,7 +41,7 @@ install_debian() {
         command -v "${pair%%=*}" >/dev/null 2>&1 || packages="$packages ${pair#*=}"
     done
     [ -n "$packages" ] || return 0
-    # shellcheck disable=SC2086  # a list of words
+    # shellcheck disable=SC2086  # Word splitting is intended.
     if [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null 2>&1; then
         echo "installing:$packages"
         export DEBIAN_FRONTEND=noninteractive
@@ -50,31 +51,42 @@ install_debian() {
     fi
 }
 
-has_room() { # has_room GIB: nodes of tests refuse appends on a disk that is nearly full, and say so only in their answers
-    for place in . "${TMPDIR:-/tmp}"; do
-        free=$(($(df -Pk "$place" | awk 'NR == 2 { print $4 }') / 1024 / 1024))
+free_gib() { # free_gib DIRECTORY
+    echo $(($(df -Pk "$1" | awk 'NR == 2 { print $4 }') / 1024 / 1024))
+}
+
+# On a nearly full disk, test nodes reject appends with 507, and tests fail without naming the cause.
+check_free_space() { # check_free_space GIB
+    for directory in "$PWD" "${TMPDIR:-/tmp}"; do
+        free=$(free_gib "$directory")
         [ "$free" -ge "$1" ] && continue
-        echo "the tests need $1 GiB of free disk, and $(cd "$place" && pwd) has $free: make room, then run this again" >&2
+        echo "the tests need $1 GiB of free disk space, but $directory has only $free GiB" >&2
         exit 1
     done
 }
 
+tmpfs_directory() { # One per user and checkout.
+    [ -w /dev/shm ] && [ "$(free_gib /dev/shm)" -ge 4 ] || return 1
+    directory=/dev/shm/durable-streams-tests-$(id -u)-$(pwd | cksum | cut -d ' ' -f 1)
+    mkdir -p "$directory" && echo "$directory"
+}
+
 find_python() {
-    missing="" packages="" python="" almost=""
+    missing="" packages="" python="" supported=""
     for candidate in ${PYTHON:-python3.11 python3.12 python3.13 python3.14 python3}; do
-        fits "$candidate" "$VERSION" || continue
-        almost=$candidate
-        if fits "$candidate" "$VENV"; then
+        runs "$candidate" "$VERSION" || continue
+        supported=$candidate
+        if runs "$candidate" "$VENV"; then
             python=$(command -v "$candidate")
             break
         fi
     done
-    if [ -z "$python" ] && [ -n "${PYTHON:-}" ] && [ -z "$almost" ]; then
-        echo "PYTHON=$PYTHON is no CPython 3.11 to 3.14; leave it out, or name another" >&2
+    if [ -z "$python" ] && [ -n "${PYTHON:-}" ] && [ -z "$supported" ]; then
+        echo "PYTHON=$PYTHON is not CPython 3.11 to 3.14: unset PYTHON or choose another interpreter" >&2
         exit 1
-    elif [ -z "$python" ] && [ -n "$almost" ]; then
-        missing=", venv and ensurepip for $almost"
-        packages=$("$almost" -c 'import sys; print("python%d.%d-venv" % sys.version_info[:2])')
+    elif [ -z "$python" ] && [ -n "$supported" ]; then
+        missing=", venv and ensurepip for $supported"
+        packages=$("$supported" -c 'import sys; print("python%d.%d-venv" % sys.version_info[:2])')
     elif [ -z "$python" ]; then
         missing=", CPython 3.11 to 3.14 with venv"
         packages="python3 python3-venv"
@@ -82,14 +94,15 @@ find_python() {
     for program in "$@"; do
         command -v "$program" >/dev/null 2>&1 || missing="$missing, $program" packages="$packages $program"
     done
-    # shellcheck disable=SC2086  # a list of words
+    # shellcheck disable=SC2086  # Word splitting is intended.
     [ -z "$missing" ] || advise "${missing#, }" $packages
     echo "$python"
 }
 
 case ${1:-} in
     --node) has_node ;;
-    --room) has_room "$2" ;;
+    --free-space) check_free_space "$2" ;;
+    --tmpfs) tmpfs_directory ;;
     --debian) shift && install_debian "$@" ;;
     *) find_python "$@" ;;
 esac

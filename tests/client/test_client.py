@@ -13,6 +13,8 @@ from durable_streams_client.types import AppendRequest, ProducerBatch
 from tests.cluster.http_server.harness import until
 from tests.support.server_process import LOOPBACK, Server, running_server
 
+pytestmark = pytest.mark.integration
+
 Script = Callable[[Client, str], Awaitable[None]]
 
 

@@ -16,6 +16,8 @@ from durable_streams_client import errors as e
 from durable_streams_client.sync import Client, _next
 from tests.support.server_process import LOOPBACK, Server, running_server
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Server]:

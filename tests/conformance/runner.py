@@ -1,12 +1,10 @@
 """Runs the official suite in Vitest and counts, truly, what passed."""
 
-import contextlib
 import dataclasses
 import json
 import os
 import signal
 import subprocess
-import threading
 import time
 import urllib.error
 import urllib.request
@@ -20,33 +18,6 @@ SETTINGS = {"long_poll_timeout": "500ms", "webhooks_allow": "http://127.0.0.1:*"
 """Of the server that is looked at. The suite's webhooks are on this machine."""
 LIMIT = 900.0
 OFFICIAL = HERE / "suite.test.mjs"
-
-
-class Runs:
-    """Runs under way in threads, which an interrupt of this process does not reach."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._children: set[subprocess.Popen[str]] = set()
-        self._over = False
-
-    def began(self, child: subprocess.Popen[str]) -> None:
-        with self._lock:
-            self._children.add(child)
-        if self._over:
-            self.end()
-
-    def ended(self, child: subprocess.Popen[str]) -> None:
-        with self._lock:
-            self._children.discard(child)
-
-    def end(self) -> None:
-        """End those that are under way, and each that begins later."""
-        self._over = True
-        with self._lock:
-            for child in self._children:
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(child.pid, signal.SIGKILL)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -70,9 +41,7 @@ class Outcome:
         return f"conformance: {self.passed} passed, {self.failed} failed{skipped}"
 
 
-def run(
-    url: str, *, suite: Path = OFFICIAL, expected: int = EXPECTED, limit: float = LIMIT, runs: Runs | None = None
-) -> Outcome:
+def run(url: str, *, suite: Path = OFFICIAL, expected: int = EXPECTED, limit: float = LIMIT) -> Outcome:
     """Run a suite (the official one unless a test of this harness gives another) against a server."""
     began = time.monotonic()
     if silent := _absent(url):
@@ -82,7 +51,7 @@ def run(
         told = {"CONFORMANCE_URL": url, "CONFORMANCE_SUITE": suite.name, "CONFORMANCE_REPORT": str(report)}
         vitest = npm.packages() / "node_modules" / "vitest" / "vitest.mjs"
         command = [*npm.commands()[0], str(vitest), "run", "--root", str(folder)]
-        problems = _vitest(command, npm.environment() | told, folder, limit, runs or Runs())
+        problems = _vitest(command, npm.environment() | told, folder, limit)
         records = [json.loads(line) for line in report.read_text().splitlines()] if report.exists() else []
     return _outcome(records, problems, expected, time.monotonic() - began)
 
@@ -98,7 +67,7 @@ def _absent(url: str) -> str:
     return ""
 
 
-def _vitest(command: list[str], env: dict[str, str], folder: Path, limit: float, runs: Runs) -> list[str]:
+def _vitest(command: list[str], env: dict[str, str], folder: Path, limit: float) -> list[str]:
     """Run Vitest in a session of its own, so that its workers end with it. Answers what went wrong with the run."""
     child = subprocess.Popen(
         command,
@@ -110,7 +79,6 @@ def _vitest(command: list[str], env: dict[str, str], folder: Path, limit: float,
         text=True,
         start_new_session=True,
     )
-    runs.began(child)
     try:
         said, _ = child.communicate(timeout=limit)
     except subprocess.TimeoutExpired:
@@ -121,8 +89,6 @@ def _vitest(command: list[str], env: dict[str, str], folder: Path, limit: float,
         os.killpg(child.pid, signal.SIGKILL)
         child.communicate()
         raise
-    finally:
-        runs.ended(child)
     return [f"vitest ended with {child.returncode}\n{said[-2_000:]}"] if child.returncode else []
 
 

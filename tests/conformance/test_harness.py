@@ -10,6 +10,8 @@ import pytest
 from tests.conformance import runner
 from tests.support.server_process import LOOPBACK, free_ports
 
+pytestmark = pytest.mark.nightly(part="conformance")
+
 IMPORT = 'import { afterAll, beforeAll, describe, expect, test } from "vitest"\n'
 PASSES = 'test("passes", () => { expect(1).toBe(1) })\n'
 RED = {
@@ -65,13 +67,6 @@ def test_green_when_all_pass(tmp_path: Path, url: str) -> None:
     outcome = runner.run(url, suite=suite(tmp_path, PASSES), expected=1, limit=60)
     assert outcome.green, outcome.problems
     assert str(outcome) == "conformance: 1 passed, 0 failed"
-
-
-def test_a_run_that_is_called_off_is_red(tmp_path: Path, url: str) -> None:
-    runs = runner.Runs()
-    runs.end()
-    outcome = runner.run(url, suite=suite(tmp_path, PASSES), expected=1, limit=60, runs=runs)
-    assert not outcome.green
 
 
 def test_red_without_a_server() -> None:

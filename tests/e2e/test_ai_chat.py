@@ -19,6 +19,8 @@ from tests.e2e.examples import served
 from tests.support.cluster_process import LocalCluster
 from tests.support.server_process import running
 
+pytestmark = pytest.mark.nightly(part="browser")
+
 PAGES = ("vercel", "tanstack", "query")
 ANSWER = "[...document.querySelectorAll('article.assistant')].at(-1)?.textContent ?? ''"
 WORDS = f"({ANSWER}).trim().split(/\\s+/).filter(Boolean).length"

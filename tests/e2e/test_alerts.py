@@ -9,6 +9,8 @@ import yaml
 
 from tests.helm.rendering import CHART
 
+pytestmark = pytest.mark.nightly(part="monitoring")
+
 ALERTS = CHART / "files" / "alerts.yaml"
 RULES = {rule["alert"]: rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]}
 PODS = ("s-0", "s-1", "s-2")

@@ -9,7 +9,6 @@ import boto3
 import durable_streams as official
 import httpx
 import pytest
-from moto.server import ThreadedMotoServer
 
 from durable_streams_client.admin.backup.repository import PlaceError, place
 from durable_streams_client.cli import main
@@ -18,6 +17,8 @@ from tests.client.admin.backup import contract
 from tests.e2e.three import start, three
 from tests.support.server_process import LOOPBACK, Server, free_ports
 
+pytestmark = pytest.mark.nightly(part="e2e")
+
 BUCKET, PLACE = "backups", "s3://backups/streams"
 TEXT = "text/plain"
 
@@ -25,6 +26,8 @@ TEXT = "text/plain"
 @pytest.fixture(scope="module")
 def bucket() -> Iterator[str]:
     """Of a store on this machine that speaks as S3 does; where it is, is said as to any AWS program."""
+    from moto.server import ThreadedMotoServer  # Installed only for the nightly tier.
+
     (port,) = free_ports(1)
     server = ThreadedMotoServer(ip_address=LOOPBACK, port=port, verbose=False)
     server.start()

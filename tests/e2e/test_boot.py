@@ -20,6 +20,8 @@ from tests.helm.rendering import CHART, one, render
 from tests.robustness.chaos.network import missing
 from tests.support.server_process import ROOT, clean_environment
 
+pytestmark = pytest.mark.nightly(part="containers")
+
 RELEASE = "durable-streams"
 """Kubernetes makes variables of the names of Services, and these look like settings of ours."""
 SETTINGS = {

@@ -3,9 +3,12 @@
 from pathlib import Path
 
 import httpx
+import pytest
 
 from tests.e2e.browsing import Reports, chromium, pages, play
 from tests.support.server_process import running_server
+
+pytestmark = [pytest.mark.integration, pytest.mark.serial]
 
 CHECKS = 23
 # Those a page can meet only from routes or in states that this test does not make.

@@ -15,6 +15,8 @@ import pytest
 
 from tests.support.server_process import LOOPBACK, Server, running
 
+pytestmark = pytest.mark.nightly(part="e2e")
+
 PREFIX = "/v1/stream/"
 DAY_S = 24 * 3600
 

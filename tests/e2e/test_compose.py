@@ -19,6 +19,8 @@ from tests.e2e.kubernetes.pods import Mount, Pod
 from tests.robustness.chaos.network import Network, missing
 from tests.support.server_process import ROOT
 
+pytestmark = pytest.mark.nightly(part="containers")
+
 EXAMPLE = ROOT / "examples" / "compose"
 COMPOSE = yaml.safe_load((EXAMPLE / "compose.yaml").read_text())
 SERVICES: dict[str, Any] = COMPOSE["services"]

@@ -27,6 +27,8 @@ from tests.support.cluster_process import PORTS_APART, LocalCluster, running_clu
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, free_ports, running, until
 
+pytestmark = pytest.mark.nightly(part="monitoring")
+
 DASHBOARD = json.loads((CHART / "files" / "dashboard.json").read_text())
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
 QUERIES = [(panel["title"], target["expr"]) for panel in PANELS for target in panel["targets"]]

@@ -3,8 +3,12 @@
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.browsing import Reports, pages, play
 from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environment, free_ports, until
+
+pytestmark = pytest.mark.nightly(part="browser")
 
 
 def test_a_page_that_is_reloaded_goes_on(tmp_path: Path) -> None:

@@ -15,6 +15,8 @@ import pytest
 from tests.simulation.loop import VirtualLoop
 from tests.support.server_process import LOOPBACK, ROOT, Process, Server, clean_environment, running_server, until
 
+pytestmark = pytest.mark.nightly(part="docs")
+
 SAYS = {
     "agent": "what is up? -> WHAT IS UP?\nreally? -> REALLY?\n",
     "chat": "ada: hello\nbob: hi!\nada: bye\n",

@@ -11,11 +11,14 @@ from collections.abc import Callable
 from pathlib import Path
 
 import httpx
+import pytest
 
 from tests.e2e.test_sdk import killed, restarted
 from tests.e2e.three import three
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Server, running
+
+pytestmark = pytest.mark.nightly(part="e2e")
 
 READERS = int(os.environ.get("GATEWAY_READERS", "200"))
 PAUSE_S = 0.02

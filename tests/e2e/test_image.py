@@ -9,6 +9,8 @@ import pytest
 from tests.e2e.kubernetes.image import NAME, Container, build, run
 from tests.support.server_process import ROOT
 
+pytestmark = pytest.mark.nightly(part="containers")
+
 
 @pytest.fixture(scope="module")
 def container() -> Iterator[Container]:

@@ -9,9 +9,13 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.browsing import Reports, pages, play
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, ROOT, free_ports, running, running_server, until
+
+pytestmark = pytest.mark.nightly(part="browser")
 
 NAME = "streams.example.com"
 SUBJECT = ["-subj", f"/CN={NAME}", "-addext", f"subjectAltName=DNS:{NAME}"]

@@ -4,11 +4,14 @@ import asyncio
 from pathlib import Path
 
 import httpx
+import pytest
 
 from durable_streams_client import Client
 from durable_streams_client import errors as e
 from tests.support.cluster_process import PORTS_APART, kill, running_cluster
 from tests.support.server_process import LOOPBACK, until
+
+pytestmark = pytest.mark.integration
 
 PATIENCE_S = 25.0
 """A node waits fifteen seconds for a leader itself."""

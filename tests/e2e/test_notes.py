@@ -6,11 +6,15 @@ import json
 import os
 from pathlib import Path
 
+import pytest
+
 from tests.e2e import examples
 from tests.e2e.devtools import Tab, tabs
 from tests.support.cluster_process import LocalCluster
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import running
+
+pytestmark = pytest.mark.nightly(part="browser")
 
 SCREENSHOTS = Path(os.environ["SCREENSHOTS"]) if "SCREENSHOTS" in os.environ else None
 """A folder for them, to be looked at, or for the example's README."""

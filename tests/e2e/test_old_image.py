@@ -7,11 +7,14 @@ import shutil
 from pathlib import Path
 
 import httpx
+import pytest
 
 from durable_streams_client.cli import main as command
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from tests.e2e.three import readiness, start, three
 from tests.support.server_process import LOOPBACK, Server, until
+
+pytestmark = pytest.mark.nightly(part="e2e")
 
 TEXT = {"content-type": "text/plain"}
 

@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.server_process import LOOPBACK, NotReadyError, Server, running, running_server, until
 
+pytestmark = pytest.mark.nightly(part="e2e")
+
 FEW = 1024
 """What shells, and containers, often allow."""
 TEXT = {"content-type": "text/plain"}

@@ -14,6 +14,8 @@ from tests.e2e.tour import Shell, fill, shell_in
 from tests.support.fake_llm import model
 from tests.support.server_process import LOOPBACK, ROOT, Process, Server, clean_environment, free_ports, running, until
 
+pytestmark = pytest.mark.nightly(part="docs")
+
 SECRET = "a-secret-for-these-tests"
 PYTHON = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 

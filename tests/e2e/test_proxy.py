@@ -9,14 +9,16 @@ from typing import TypeVar
 
 import aiohttp
 import httpx2
+import pytest
 import yarl
-from openai import AsyncOpenAI
 
 from durable_streams_client.ai import DurableTransport
 from tests.e2e.three import three
 from tests.support.fake_llm import Model, answer, model
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Server, running
+
+pytestmark = pytest.mark.nightly(part="e2e")
 
 SECRET = "a-secret-for-these-tests"
 WITHIN_S = 10.0
@@ -168,6 +170,7 @@ async def _through_the_sdk(folder: Path) -> None:
 
 
 def test_a_client_of_a_model_needs_no_change(tmp_path: Path) -> None:
+
     asyncio.run(_through_the_sdk(tmp_path))
 
 

@@ -6,6 +6,8 @@ import pytest
 
 from tests.e2e.tour import README, TOURS, commands, masked, section
 
+pytestmark = pytest.mark.nightly(part="docs")
+
 
 @pytest.mark.parametrize(("heading", "tour"), TOURS.items(), ids=["one node", "a shell", "three nodes", "secure"])
 def test_the_tour_prints_what_readme_shows(heading: str, tour: Callable[[str], str]) -> None:

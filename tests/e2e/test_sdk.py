@@ -16,6 +16,8 @@ from durable_streams_client import Client, ProducerLimits
 from tests.e2e.three import readiness, start, three
 from tests.support.server_process import LOOPBACK, Server, until
 
+pytestmark = pytest.mark.nightly(part="e2e")
+
 FAULTS = int(os.environ.get("SDK_FAULTS", "3"))
 CALM = 5_000
 """Records that are sent between two faults."""

@@ -28,6 +28,8 @@ from tests.support.gateway_process import GatewayServer
 from tests.support.load_balancer import spread
 from tests.support.server_process import LOOPBACK, Server, clean_environment, running, running_server
 
+pytestmark = pytest.mark.nightly(part="e2e")
+
 ISSUERS = f"""
 [[issuer]]
 issuer = "{ISSUER}"

@@ -9,6 +9,8 @@ import pytest
 from durable_streams_client.cli import main
 from durable_streams_client.cli.completion import known, script
 
+pytestmark = pytest.mark.nightly(part="docs")
+
 
 def written(folder: Path, shell: str) -> str:
     """The script; this fails where the shell is missing: skipping would hide that nobody ever tried it."""

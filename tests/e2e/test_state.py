@@ -23,6 +23,8 @@ from tests.support import npm
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Server
 
+pytestmark = pytest.mark.nightly(part="browser")
+
 EVENTS = int(os.environ.get("STATE_EVENTS", "20000"))
 SEED = int(os.environ.get("STATE_SEED", "1"))
 KEYS = 300

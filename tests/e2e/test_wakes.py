@@ -19,6 +19,8 @@ from tests.e2e.three import NAMES, readiness, start, three
 from tests.support.fake_webhook import Hooks, Told, hooks, response
 from tests.support.server_process import LOOPBACK, Server, until
 
+pytestmark = pytest.mark.nightly(part="e2e")
+
 LEASE_S = 3.0
 DONE_S = 60.0
 

@@ -31,6 +31,8 @@ from tests.support import npm
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Server, running
 
+pytestmark = pytest.mark.nightly(part="browser")
+
 SEEDS = range(1, 1 + int(os.environ.get("YJS_SEEDS", "1")))
 SECONDS = float(os.environ.get("YJS_SECONDS", "15"))
 MERGES = int(os.environ.get("YJS_MERGES", "50"))

@@ -11,15 +11,17 @@ import jsonschema
 import kubernetes_validate
 import pytest
 import yaml
-from durable_streams_cluster.common.version import __version__
 from yamllint import config as yamllint_config
 from yamllint import linter
 
+from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import GATEWAY_SETTINGS, SETTINGS
 from tests.helm import tools
 from tests.helm.rendering import CHART, GOOD, Object, RefusedError, golden, helm, one, render
+
+pytestmark = pytest.mark.integration
 
 VALUES = sorted((CHART / "ci").glob("*-values.yaml"))
 KUBERNETES = ("1.27.0", "1.32.0", "1.37.0")

@@ -1,7 +1,11 @@
 """The chart's README: its table of values is made of values.yaml."""
 
+import pytest
+
 from tests.helm.rendering import CHART
 from tests.helm.values_table import BEGIN, END, table
+
+pytestmark = pytest.mark.integration
 
 
 def test_the_table_of_values_is_that_of_values_yaml(rewrite: bool) -> None:

@@ -10,6 +10,8 @@ from tests.helm.api_server import serving
 from tests.helm.rendering import CHART, GOOD, RefusedError, helm, one, render
 from tests.helm.test_chart import majors
 
+pytestmark = pytest.mark.integration
+
 NAME = "rel-durable-streams"
 PLACE = "/api/v1/namespaces/ns"
 

@@ -47,7 +47,7 @@ def can_fetch() -> bool:
 
 
 def why_not(major: int) -> str:
-    fix = "make chart-tools gets it" if can_fetch() else "put it on PATH: there is no wheel of it for this machine"
+    fix = "`make chart` downloads it" if can_fetch() else "put it on PATH: there is no wheel of it for this machine"
     return f"no helm {major}: {fix}"
 
 

@@ -6,6 +6,8 @@ import pytest
 
 from tests.support import npm
 
+pytestmark = pytest.mark.integration
+
 HERE = Path(__file__).parent
 
 

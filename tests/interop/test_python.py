@@ -14,6 +14,8 @@ import durable_streams as official
 import httpx
 import pytest
 
+pytestmark = pytest.mark.integration
+
 LIMIT = 30.0
 PACING_WINDOW = 1.0
 JSON, TEXT, BYTES = "application/json", "text/plain", "application/octet-stream"

@@ -14,6 +14,8 @@ from durable_streams_client.types import AppendRequest, ProducerBatch
 from tests.cluster.http_server.harness import until
 from tests.support.server_process import ReferenceServer, running
 
+pytestmark = pytest.mark.integration
+
 Script = Callable[[Client, Stream], Awaitable[None]]
 TEXT = "text/plain"
 

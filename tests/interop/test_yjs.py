@@ -9,9 +9,13 @@ from base64 import b64decode, b64encode
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from durable_streams_cluster.features.yjs.merge import merge
 from durable_streams_cluster.features.yjs.update_codec import check
 from tests.support import npm
+
+pytestmark = pytest.mark.integration
 
 COUNT, SEED = int(os.environ.get("YJS_DOCUMENTS", "60")), int(os.environ.get("YJS_SEED", "1"))
 SCRIPT = Path(__file__).parent / "yjs.mjs"

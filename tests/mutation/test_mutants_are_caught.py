@@ -8,6 +8,8 @@ import pytest
 from tests.mutation import catch, plant, scripts, table
 from tests.simulation.__main__ import from_commit
 
+pytestmark = pytest.mark.nightly(part="planted")
+
 SOON = (
     "a_claim_is_written_whatever_came_before",
     "a_follower_answers_before_its_sync",

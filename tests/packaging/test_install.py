@@ -1,7 +1,7 @@
-"""What users install: the wheel and the sdist, by pip and by uv, without the extra and with it, in fresh environments.
+"""Installation of the wheel and the sdist into fresh environments, with pip and uv, with and without the extra.
 
-Always one Python, with each archive and each installer once; with ``PACKAGING=full`` all of it on every CPython 3.11 to
-3.14 found on this machine.
+The integration tier tries each archive and each installer once. The nightly tier tries every combination on every
+CPython 3.11 to 3.14 found on this machine.
 """
 
 import itertools
@@ -20,6 +20,8 @@ from typing import NamedTuple
 import pytest
 
 from tests.support.server_process import ROOT, Server, clean_environment, running
+
+pytestmark = pytest.mark.integration
 
 DISTRIBUTION = "durable-streams-cluster"
 PACKAGES = (
@@ -86,7 +88,7 @@ def run(*command: str | Path, code: int = 0) -> str:
 
 def uv() -> Path:
     found = shutil.which("uv", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}")
-    assert found, "needs uv: make packaging installs it"
+    assert found, "uv not found: `make dev` installs it"
     return Path(found)
 
 
@@ -107,15 +109,14 @@ def pythons() -> Iterator[tuple[str, Path]]:
                 break
 
 
-def combinations() -> list[object]:
-    """Python, archive, installer."""
-    chosen: list[tuple[tuple[str, Path], str, str]]
-    if os.environ.get("PACKAGING") == "full":
-        chosen = list(itertools.product(pythons(), ("wheel", "sdist"), ("pip", "uv")))
-    else:
-        this = ("this", Path(sys.executable).resolve())
-        chosen = [(this, "wheel", "pip"), (this, "sdist", "uv")]
-    return [pytest.param(path, archive, tool, id=f"{name}-{archive}-{tool}") for (name, path), archive, tool in chosen]
+def combinations() -> Iterator[object]:
+    """Yield the test parameters: interpreter, archive and installer."""
+    this = Path(sys.executable).resolve()
+    for archive, tool in (("wheel", "pip"), ("sdist", "uv")):
+        yield pytest.param(this, archive, tool, id=f"this-{archive}-{tool}")
+    nightly = pytest.mark.nightly(part="packaging")
+    for (minor, python), archive, tool in itertools.product(pythons(), ("wheel", "sdist"), ("pip", "uv")):
+        yield pytest.param(python, archive, tool, id=f"{minor}-{archive}-{tool}", marks=nightly)
 
 
 @pytest.fixture(scope="module")
@@ -158,7 +159,7 @@ def test_the_sdist_holds_what_a_build_needs(archives: dict[str, Path]) -> None:
     }  # fmt: skip
 
 
-@pytest.mark.parametrize(("python", "archive", "tool"), combinations())
+@pytest.mark.parametrize(("python", "archive", "tool"), list(combinations()))
 def test_install_and_serve(python: Path, archive: str, tool: str, archives: dict[str, Path], tmp_path: Path) -> None:
     installer, place, url = Installer(tool), tmp_path / "venv", archives[archive].as_uri()
     installer.environment(python, place)

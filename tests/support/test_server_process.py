@@ -13,5 +13,5 @@ def test_a_port_is_given_once() -> None:
 
 def test_a_port_is_given_to_one_process_only() -> None:
     ports = free_ports(3)
-    asks = f"from tests.server import take_port; print(sum(map(take_port, {ports})))"
+    asks = f"from tests.support.server_process import take_port; print(sum(map(take_port, {ports})))"
     assert subprocess.check_output([sys.executable, "-c", asks], cwd=ROOT, text=True) == "0\n"

@@ -14,6 +14,8 @@ from durable_streams_client.ai import DurableTransport, FileResumeStore
 from tests.support.fake_llm import Model, answer, model
 from tests.support.server_process import LOOPBACK, Server, running
 
+pytestmark = pytest.mark.integration
+
 SECRET = "a-secret-for-these-tests"
 
 

@@ -30,6 +30,7 @@ def app_of(proxy: ReadProxy) -> FastAPI:
     return app
 
 
+@pytest.mark.integration
 def test_who_may_reads_as_from_the_cluster(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
         stream = client.stream(f"{chat}/ä b", content_type="application/json")

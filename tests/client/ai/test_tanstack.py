@@ -16,6 +16,8 @@ from durable_streams_client.errors import PermissionDeniedError
 from tests.client.ai.apps import Answer, page, play
 from tests.support.server_process import Server, running_server
 
+pytestmark = pytest.mark.integration
+
 RUN = {"threadId": "t", "runId": "r"}
 BEGIN = ({"type": "RUN_STARTED", **RUN}, {"type": "TEXT_MESSAGE_START", "messageId": "a", "role": "assistant"})
 

@@ -14,6 +14,8 @@ from durable_streams_client.ai import UIMessageStreams
 from tests.client.ai.apps import Answer, messages, page, play
 from tests.support.server_process import Server, running_server
 
+pytestmark = pytest.mark.integration
+
 READ = "/streams"
 
 

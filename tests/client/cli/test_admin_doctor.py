@@ -59,6 +59,7 @@ def test_a_node_that_hangs_hides_no_other(capsysbinary: pytest.CaptureFixture[by
         assert any(name.endswith("/log.txt") for name in tar.getnames())
 
 
+@pytest.mark.integration
 def test_one_address_leads_to_all_nodes_that_run_and_none_need_lead(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

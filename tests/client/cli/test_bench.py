@@ -100,6 +100,7 @@ def test_figures_for_programs() -> None:
 # --- Against a node.
 
 
+@pytest.mark.integration
 def test_every_phase_is_measured_and_nothing_is_left(target: str, capfd: pytest.CaptureFixture[str]) -> None:
     assert main.main(["bench", *FEW, "--size", "10", "--target", target, "-o", "json"]) == 0
     out, err = capfd.readouterr()
@@ -115,6 +116,7 @@ def test_every_phase_is_measured_and_nothing_is_left(target: str, capfd: pytest.
     assert paths(target) == []
 
 
+@pytest.mark.integration
 def test_only_some_phases_in_their_order(target: str, capfd: pytest.CaptureFixture[str]) -> None:
     argv = ["--phase", "read", "--phase", "append", *FEW, "--concurrency", "1000", "--target", target]
     assert main.main(["bench", *argv]) == 0
@@ -124,6 +126,7 @@ def test_only_some_phases_in_their_order(target: str, capfd: pytest.CaptureFixtu
     assert paths(target) == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("phase", ["produce", "append", "deliver"])
 def test_an_interrupt_leaves_nothing(phase: str, server: Server) -> None:
     # Whoever runs the tests in the background of a shell has them ignore interrupts.
@@ -147,6 +150,7 @@ def test_an_interrupt_leaves_nothing(phase: str, server: Server) -> None:
     assert paths(target) == []
 
 
+@pytest.mark.integration
 def test_a_failure_leaves_nothing(target: str, capfd: pytest.CaptureFixture[str]) -> None:
     assert main.main(["bench", *FEW, "--size", "17000000", "--target", target]) == 1
     out, err = capfd.readouterr()
@@ -155,6 +159,7 @@ def test_a_failure_leaves_nothing(target: str, capfd: pytest.CaptureFixture[str]
     assert paths(target) == []
 
 
+@pytest.mark.integration
 def test_somebody_who_watches_sees_how_far_it_is(server: Server) -> None:
     seen, shown = pty.openpty()
     command = [sys.executable, "-m", "durable_streams_client.cli", "bench", *FEW]

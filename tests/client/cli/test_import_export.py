@@ -70,6 +70,7 @@ def test_over_http_nobody_can_tell_appends_from_each_other() -> None:
         exported(page(BYTES, "a/b", stream=""), "jsonl")
 
 
+@pytest.mark.integration
 def test_a_stream_goes_to_a_file_and_to_another_cluster(
     server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
@@ -113,6 +114,7 @@ def test_a_message_with_line_ends_keeps_its_numbers_and_names() -> None:
     )
 
 
+@pytest.mark.integration
 def test_somebody_who_watches_sees_how_far_it_is(server: Server, tmp_path: Path) -> None:
     file = tmp_path / "data"
     file.write_bytes(b"x" * 1_000_000)

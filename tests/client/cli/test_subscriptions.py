@@ -10,6 +10,8 @@ import pytest
 from durable_streams_client.cli import main
 from tests.support.server_process import LOOPBACK, Server, running_server
 
+pytestmark = pytest.mark.integration
+
 Run = Callable[..., tuple[int, str, str]]
 
 

@@ -4,7 +4,11 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.server_process import ROOT, clean_environment, running_server
+
+pytestmark = pytest.mark.integration
 
 
 def test_the_program_on_the_page() -> None:

@@ -4,10 +4,14 @@ import queue
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import pytest
+
 from durable_streams_client.state import Collection, RowChange, StateSchema
 from durable_streams_client.state.sync import StreamDB
 from durable_streams_client.sync import Client
 from tests.support.server_process import running_server
+
+pytestmark = pytest.mark.integration
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,8 @@ from durable_streams_client.subscriptions.webhooks import RejectedWebhook, Webho
 from tests.support.fake_webhook import hooks, response
 from tests.support.server_process import LOOPBACK, Server, running_server
 
+pytestmark = pytest.mark.integration
+
 Script = Callable[[Client, str], Awaitable[None]]
 
 

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+pytestmark = pytest.mark.integration
+
 TESTS = """\
 import pytest
 from durable_streams_client.sync import Client

@@ -15,6 +15,8 @@ from durable_streams_client.sync import Client as SyncClient
 from durable_streams_client.testing import NodeNotReadyError, NodeProcess, running_node
 from tests.support.cluster_process import is_running, until_gone
 
+pytestmark = pytest.mark.integration
+
 ALONE = "n1=127.0.0.1:1,n2=127.0.0.1:2,n3=127.0.0.1:3"
 """Two of the three are not there: a node that is never ready."""
 

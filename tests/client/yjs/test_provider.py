@@ -19,6 +19,8 @@ from tests.cluster.auth.factories import looped
 from tests.support import server_process
 from tests.support.server_process import Server, running, running_server
 
+pytestmark = pytest.mark.integration
+
 _names = map("doc-{}".format, count())
 
 

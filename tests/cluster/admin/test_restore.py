@@ -23,6 +23,8 @@ from durable_streams_cluster.common.errors import ConfigError, FromNewerBuild, S
 from durable_streams_cluster.storage.data_dir import DataDir
 from tests.support.server_process import Server, running
 
+pytestmark = pytest.mark.integration
+
 CAPTURED = ("first ", "second ", "lost")
 
 

@@ -14,6 +14,8 @@ from durable_streams_cluster.transport.rpc_client import Contacts
 from tests.support.cluster_process import running_cluster
 from tests.support.server_process import LOOPBACK, Server, running_server
 
+pytestmark = pytest.mark.integration
+
 
 def admin(targets: list[str], *argv: str, code: int = 0) -> str:
     """What it prints."""

@@ -16,6 +16,8 @@ from tests.support.cluster_process import kill, until_gone
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, STOP_LIMIT, Server, free_ports, running, running_server, until
 
+pytestmark = pytest.mark.integration
+
 TEXT = {"Content-Type": "text/plain"}
 ANY = f"{LOOPBACK}:0"
 

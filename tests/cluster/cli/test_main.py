@@ -187,6 +187,7 @@ sys.exit(cli.run(["serve"], node=Node()))
 """
 
 
+@pytest.mark.integration
 def test_a_second_signal_ends_at_once() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", STUCK],
@@ -217,6 +218,7 @@ def test_who_reads_no_errors_holds_up_no_end(monkeypatch: pytest.MonkeyPatch) ->
     assert process.say("it is broken", 2) == 2
 
 
+@pytest.mark.integration
 def test_what_is_closed_at_the_start_gets_no_other_file() -> None:
     script = (
         "import os, sys; from durable_streams_client.cli import main; main(['-V']); print(os.dup(2), file=sys.stderr)"
@@ -345,6 +347,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("argv", "code", "says"),
     [
@@ -388,6 +391,7 @@ def test_a_missing_module_of_ours_is_no_missing_extra(monkeypatch: pytest.Monkey
         command.main(["serve"])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("module", ["durable_streams_client.cli", "durable_streams_cluster"])
 def test_runs_as_a_module(module: str) -> None:
     done = subprocess.run(

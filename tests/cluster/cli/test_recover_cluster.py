@@ -106,6 +106,7 @@ def members(folder: Path, base: LocalCluster) -> dict[str, Server]:
     return servers
 
 
+@pytest.mark.integration
 def test_two_of_three_are_damaged_and_the_third_goes_on(tmp_path: Path) -> None:
     stream = "/v1/stream/kept"
     with running_cluster(folder=tmp_path) as cluster:

@@ -6,10 +6,13 @@ import threading
 from pathlib import Path
 
 import httpx
+import pytest
 
 from tests.cluster.cli.test_admin import admin
 from tests.e2e.three import readiness, start, three
 from tests.support.server_process import LOOPBACK, Server, until
+
+pytestmark = pytest.mark.integration
 
 TEXT = {"content-type": "text/plain"}
 

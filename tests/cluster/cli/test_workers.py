@@ -21,6 +21,8 @@ from tests.support.cluster_process import kill
 from tests.support.server_process import LOOPBACK, free_ports
 from tests.support.virtual_time_node import settle
 
+pytestmark = pytest.mark.integration
+
 PATIENCE_S = 20.0
 PLACE = Address(LOOPBACK, 0)
 

@@ -185,6 +185,7 @@ def test_a_directory_is_of_one_process_and_one_node(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.integration
 def test_the_command_serves_the_same_directory_before_and_after(tmp_path: Path) -> None:
     async def embed() -> bytes:
         async with EmbeddedNode(tmp_path / "data") as node:

@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from durable_streams_cluster.common.limits import DEFAULT_MEMORY_BUDGET, MIB, DiskPlan, Limits, MemoryShares
 from durable_streams_cluster.storage.ballast import Ballast, measure
 
+pytestmark = pytest.mark.real_disk
+
 GIB = 1024 * MIB
 
 # --- The plan

@@ -26,6 +26,8 @@ from durable_streams_cluster.telemetry import tracing
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Server, free_ports, running
 
+pytestmark = pytest.mark.integration
+
 TEXT = {"Content-Type": "text/plain"}
 TRACE = f"{7:032x}"
 

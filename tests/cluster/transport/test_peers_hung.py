@@ -2,10 +2,14 @@
 
 import signal
 
+import pytest
+
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import PeerLimits
 from durable_streams_cluster.transport.peers import Kind, Lane
 from tests.cluster.transport.harness import Node, process, run, started
+
+pytestmark = pytest.mark.integration
 
 # Soon, so that the test does not take long; nothing in it depends on how soon.
 SOON = {"keepalive_s": 0.2, "keepalive_timeout_s": 0.3, "greeting_timeout_s": 0.5}

@@ -1,6 +1,6 @@
-"""Each kind of chaos for a moment; ``make chaos`` and ``python -m tests.robustness.chaos`` go on for as long as wanted.
+"""A short run of each kind of chaos. ``make chaos`` runs them for longer.
 
-CHAOS_SEED repeats a run's choices, not its timing. Networks of their own take root.
+CHAOS_SEED replays the random choices of a run, but not its timing. Network faults need root.
 """
 
 import asyncio
@@ -17,12 +17,18 @@ from tests.support.history.records import Op, line
 
 SEED = os.environ.get("CHAOS_SEED") or secrets.token_hex(4)
 TWICE = ("kill", "pause", "term", "partition")
+SMOKE = ("kill", "partition")
+"""The kinds that run in the integration tier."""
+SMOKE_MARKS = (pytest.mark.integration, pytest.mark.serial)
+NIGHTLY_MARK = pytest.mark.nightly(part="chaos")
 
 
-@pytest.mark.parametrize("name", ALL)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=SMOKE_MARKS if name in SMOKE else NIGHTLY_MARK) for name in ALL]
+)
 def test_a_cluster_keeps_what_it_promised(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     kind = KINDS[name]
-    assert not kind.world.missing(), "make test-system installs it, as root"
+    assert not kind.world.missing(), f"cannot inject {name!r} faults on this machine: {kind.world.missing()}"
     said: list[str] = []
     times = 6 if name == "upgrade" else 2 if name in TWICE else 1
     verdict = asyncio.run(run(name, kind, 3, tmp_path, SEED, times=times, hurry=True, say=said.append))

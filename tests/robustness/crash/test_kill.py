@@ -13,6 +13,7 @@ from tests.robustness.crash.rounds import Rounds
 from tests.support.server_process import Server
 
 
+@pytest.mark.nightly(part="crash")
 def test_kill_under_load(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rounds, seed = int(os.environ.get("KILL_ROUNDS", "10")), os.environ.get("KILL_SEED") or secrets.token_hex(4)
     with capsys.disabled():

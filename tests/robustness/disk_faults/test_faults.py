@@ -12,6 +12,8 @@ import pytest
 
 from tests.robustness.disk_faults.kinds import KINDS
 
+pytestmark = pytest.mark.nightly(part="disk-faults")
+
 SEED = os.environ.get("FAULTS_SEED") or secrets.token_hex(4)
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 
 import httpx
+import pytest
 
 from durable_streams_client import Client
 from durable_streams_cluster.storage.ballast import measure
@@ -16,6 +17,8 @@ from tests.e2e.three import readiness, three
 from tests.robustness.disk_faults.full import small_disk
 from tests.support.cluster_process import running_cluster
 from tests.support.server_process import LOOPBACK, Server, until
+
+pytestmark = pytest.mark.nightly(part="disk-faults")
 
 TEXT = {"content-type": "text/plain"}
 RESERVE_MIB, DISK_MIB = 24, 240

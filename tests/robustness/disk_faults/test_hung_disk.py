@@ -5,8 +5,12 @@ import os
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.robustness.power_loss.shim import Kind, Rule, Shim
 from tests.support.server_process import LOOPBACK, ROOT, Server
+
+pytestmark = pytest.mark.nightly(part="disk-faults")
 
 PREFIX = "/v1/stream/"
 HANGS_MS = 600_000.0

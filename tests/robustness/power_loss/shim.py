@@ -76,7 +76,7 @@ def build(source: Path = SOURCE) -> Path:
     library = ROOT / ".cache" / "power" / f"shim-{name}.so"
     if not library.exists():
         compiler = shutil.which("cc")
-        assert compiler is not None, "no C compiler (cc): make test-system installs one"
+        assert compiler is not None, "no C compiler (cc): `make test-integration` installs one"
         library.parent.mkdir(parents=True, exist_ok=True)
         draft = library.with_suffix(f".{os.getpid()}")
         flags = ["-std=gnu11", "-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-fvisibility=hidden"]

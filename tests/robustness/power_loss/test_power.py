@@ -1,8 +1,6 @@
-"""Power cuts under load: whatever was acknowledged is there after a restart, exactly once, and the node does start.
+"""Power loss under load: the node restarts, and holds every acknowledged write exactly once.
 
-POWER_ROUNDS says how many rounds (3; 50 for an acceptance, or ``python -m tests.robustness.power_loss``), POWER_SEED
-repeats a
-run's choices.
+POWER_SEED replays the random choices of a run. ``python -m tests.robustness.power_loss`` runs any number of rounds.
 """
 
 import os
@@ -14,10 +12,17 @@ import pytest
 from tests.robustness.power_loss.lives import attack
 
 
-def test_power_cuts_under_load(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    rounds, seed = int(os.environ.get("POWER_ROUNDS", "3")), os.environ.get("POWER_SEED") or secrets.token_hex(4)
+@pytest.mark.parametrize(
+    "rounds",
+    [
+        pytest.param(3, marks=[pytest.mark.integration, pytest.mark.serial]),
+        pytest.param(10, marks=pytest.mark.nightly(part="crash")),
+    ],
+)
+def test_power_cuts_under_load(rounds: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    seed = os.environ.get("POWER_SEED") or secrets.token_hex(4)
     with capsys.disabled():
-        print(f"\nPOWER_ROUNDS={rounds} POWER_SEED={seed}", flush=True)
+        print(f"\nPOWER_SEED={seed}, {rounds} rounds", flush=True)
         figures = attack(rounds, seed, tmp_path)
         print(figures)
     shown = "\n".join(f"- {wrong}" for wrong in figures.wrong[:50])

@@ -15,6 +15,8 @@ from tests.robustness.power_loss.moments import moments, suspicious
 from tests.robustness.power_loss.shim import KILL, Kind, Rule, Shim
 from tests.robustness.power_loss.test_power_shim import run
 
+pytestmark = pytest.mark.integration
+
 SOLID, LOOSE = b"s" * 10_000, b"l" * 20_000
 
 PROGRAM = f"""

@@ -6,8 +6,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.robustness.power_loss.shim import KILL, Kind, Rule, Shim
 from tests.support.server_process import ROOT
+
+pytestmark = pytest.mark.integration
 
 
 def run(shim: Shim, program: str) -> subprocess.CompletedProcess[str]:

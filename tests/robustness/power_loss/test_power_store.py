@@ -9,11 +9,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from tests.cluster.storage.crashes import MIB, Hand, turns
 from tests.robustness.power_loss.cut import LAWFUL, NAMES_ONLY, NOTHING, Disk, leave
 from tests.robustness.power_loss.shim import ANY, KILL, Rule, Shim
 from tests.support.server_process import clean_environment
+
+pytestmark = pytest.mark.nightly(part="crash")
 
 PROGRAM = """
 import os, signal, sys

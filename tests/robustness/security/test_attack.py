@@ -7,9 +7,13 @@ request of a client that behaves is answered well.
 import argparse
 from pathlib import Path
 
+import pytest
+
 from benchmarks.abuse import scenarios
 from benchmarks.abuse.__main__ import make, run
 from tests.support.server_process import Server, running
+
+pytestmark = pytest.mark.nightly(part="security")
 
 READERS = 500
 MOST_MB = 64

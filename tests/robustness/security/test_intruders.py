@@ -3,10 +3,14 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from tests.robustness.security import crowds
 from tests.robustness.security.__main__ import PAGE, table
 from tests.robustness.security.target import Target
 from tests.support.server_process import until
+
+pytestmark = pytest.mark.nightly(part="security")
 
 MOST_MB = 96
 """What all of them together may cost, in resident memory."""

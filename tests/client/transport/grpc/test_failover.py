@@ -4,9 +4,13 @@ import asyncio
 import random
 from pathlib import Path
 
+import pytest
+
 from durable_streams_client import Client
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from tests.support.cluster_process import kill, running_cluster
+
+pytestmark = pytest.mark.integration
 
 
 async def until_it_knows(transport: GrpcTransport, leader: str) -> None:

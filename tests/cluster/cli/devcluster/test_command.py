@@ -20,6 +20,8 @@ from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentit
 from tests.support.cluster_process import LocalCluster, kill, running_cluster, typed_to, until_gone
 from tests.support.server_process import LOOPBACK, STOP_LIMIT
 
+pytestmark = pytest.mark.integration
+
 TEXT = {"Content-Type": "text/plain"}
 
 

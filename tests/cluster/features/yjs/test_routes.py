@@ -12,6 +12,8 @@ from tests.client.yjs.writers import Writer, seen
 from tests.cluster.features.yjs.harness import MERGE_AFTER, Answer, Asking, Merging
 from tests.support.server_process import running, until
 
+pytestmark = pytest.mark.integration
+
 BINARY = "application/octet-stream"
 START = "0000000000000000_0000000000000000"
 _names = map("doc-{}".format, itertools.count())

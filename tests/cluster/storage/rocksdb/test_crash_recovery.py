@@ -36,6 +36,8 @@ from tests.cluster.storage.crashes import (
 )
 from tests.support.kv import has
 
+pytestmark = pytest.mark.real_disk
+
 # --- Crashes
 
 
