@@ -1,1 +1,11 @@
-"""Streams that are elsewhere: ``api.Streams`` through the client SDK, for the stand-alone gateway."""
+"""The stream service of a standalone gateway: ``api.interface.Streams`` implemented over the client SDK.
+
+- ``remote``: the service. It forwards each operation to a node.
+- ``convert``: conversions between the server's commands and outcomes and the SDK's types and errors.
+- ``tailer``: one upstream live read per stream, shared by all local readers.
+- ``tail_cache``: the most recent pages of such a stream.
+- ``broadcast``: the exchange of non-replicated messages with the cluster.
+
+This package may import the SDK, ``api``, ``streams`` and ``common``. A gateway has no replica and no storage.
+``server.gateway`` is its composition root.
+"""

@@ -1,7 +1,7 @@
 """``api.Streams`` elsewhere: each operation through the client SDK, to whichever node answers.
 
 Writes leave in batches on one call, in their order; reads that need be no newer than what somebody was woken for are
-answered from the tail of their stream (``tails``), and others of the same are asked for once.
+answered from the tail of their stream (``tailer``), and others of the same are asked for once.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """One upstream read for each stream that somebody waits for, however many they are here.
 
 It goes on through changes of leader, and from one node to the next: readers here notice nothing. They wake, and read
-what came (``recent``).
+what came (``tail_cache``).
 """
 
 import asyncio
@@ -57,14 +57,14 @@ class Tails:
             tail.recent.hear(page)
 
     def register(self, path: str, token: object, wake: Callable[[], None]) -> None:
-        """See ``watching.Registry``; begins the tail of the stream, if there is none."""
+        """See ``api.watch.Registry``; begins the tail of the stream, if there is none."""
         tail = self._tails.get(path)
         if tail is None:
             tail = self._tails[path] = Tail(path, self._transport, self)
         tail.add(token, wake)
 
     def remove(self, path: str, token: object) -> None:
-        """See ``watching.Registry``."""
+        """See ``api.watch.Registry``."""
         tail = self._tails.get(path)
         if tail is not None:
             tail.remove(token)

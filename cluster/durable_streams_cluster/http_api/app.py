@@ -121,7 +121,7 @@ class GatewayApp:
         mount = root = scope.get("root_path", "").encode()
         method: str = scope["method"]
         if root:
-            mount, raw = paths.divide(raw, root)
+            mount, raw = paths.divide(raw, root, (paths.PREFIX, *self._apis))
         if raw in paths.ALL and method in ("GET", "HEAD"):
             return await self._list(scope)
         if not raw.startswith(paths.PREFIX) or raw.startswith(paths.CONTROL):

@@ -15,13 +15,8 @@ from durable_streams_cluster.api.validation import BadRequest
 PREFIX = b"/v1/stream/"
 ALL = (PREFIX, PREFIX[:-1])
 """Names no stream, but all of them."""
-PROXY = b"/v1/proxy/"
-ROUTES = b"/x/"
-YJS = b"/v1/yjs/"
 CONTROL = b"/v1/stream/__ds/"
 """Of subscriptions; below it are no streams of clients (PROTOCOL 6)."""
-APIS = (PREFIX, PROXY, ROUTES, YJS)
-"""What the paths of this server begin with."""
 
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
@@ -58,13 +53,13 @@ def source_path(value: bytes, roots: Iterable[bytes], max_bytes: int) -> str:
 
     """
     field = "Stream-Forked-From"
-    for _, rest in (divide(value, root) for root in roots):
+    for _, rest in (divide(value, root, (PREFIX,)) for root in roots):
         if rest.startswith(PREFIX):
             return stream_path(rest[len(PREFIX) :], max_bytes, field)
     raise BadRequest(field, "must be the path of a stream on this server, such as /v1/stream/source")
 
 
-def divide(raw: bytes, root: bytes) -> tuple[bytes, bytes]:
+def divide(raw: bytes, root: bytes, prefixes: tuple[bytes, ...]) -> tuple[bytes, bytes]:
     """Where this application is mounted, as its clients see it, and the path behind that; both percent-encoded.
 
     Servers and frameworks do not agree on how much of ``root_path`` is in the path: all of it (uvicorn, Starlette),
@@ -74,13 +69,14 @@ def divide(raw: bytes, root: bytes) -> tuple[bytes, bytes]:
     Args:
         raw: A path, percent-encoded.
         root: ``root_path``, as UTF-8, without percent-encoding.
+        prefixes: The path prefixes that the application serves.
 
     """
     root = root.rstrip(b"/")
     begin = 0
     while 0 <= begin < len(root):
         end = _behind(raw, root[begin:])
-        if end is not None and ((raw[end:] + b"/").startswith(APIS) or raw[end:] in (b"", b"/")):
+        if end is not None and ((raw[end:] + b"/").startswith(prefixes) or raw[end:] in (b"", b"/")):
             return quote(root[:begin]).encode() + raw[:end], raw[end:]
         begin = root.find(b"/", begin + 1)
     return quote(root).encode(), raw

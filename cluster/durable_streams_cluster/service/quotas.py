@@ -1,4 +1,4 @@
-"""What those who make streams may keep in them, where that is bounded (``access.usage.Bounds``).
+"""What those who make streams may keep in them, where that is bounded (``auth.rate_limit.Bounds``).
 
 Looked at where a request comes in, by what is known there, and with what came in there before and is not stored yet.
 What comes in at other nodes at the same moment is not seen: an owner may come a little above.

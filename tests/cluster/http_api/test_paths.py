@@ -7,7 +7,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.http_api.paths import divide, source_path, stream_path
+from durable_streams_cluster.http_api.paths import PREFIX, divide, source_path, stream_path
 
 SEGMENT = st.text(
     st.characters(exclude_categories=["Cs"], exclude_characters="/" + "".join(map(chr, [*range(32), 127]))), min_size=1
@@ -75,7 +75,7 @@ def test_a_mount_is_found_however_much_of_it_is_left_and_however_it_is_encoded(
     root = "".join(f"/{segment}" for segment in segments)
     left = "".join("/" + quote(segment, safe=safe) for segment in segments[cut:])
     target = b"/v1/stream/" + quote(path, safe=safe).encode()
-    mount, rest = divide(left.encode() + target, root.encode())
+    mount, rest = divide(left.encode() + target, root.encode(), (PREFIX,))
     assert rest == target
     assert unquote_to_bytes(mount) == root.encode()
     assert mount.endswith(left.encode()), "clients are told what they asked for"
@@ -106,4 +106,4 @@ def test_a_mount_is_found_however_much_of_it_is_left_and_however_it_is_encoded(
     ],
 )
 def test_a_mount(raw: bytes, root: bytes, mount: bytes, rest: bytes) -> None:
-    assert divide(raw, root) == (mount, rest)
+    assert divide(raw, root, (PREFIX,)) == (mount, rest)

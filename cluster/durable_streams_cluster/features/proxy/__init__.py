@@ -1,9 +1,18 @@
-"""Responses of other servers, kept as streams: fetched once, read by many, for as long as somebody comes back.
+"""The durable proxy: it records an upstream HTTP response as a stream, so that clients can resume and share it.
 
-A client says what is to be asked of whom (``app``); the process that it reached asks (``upstream``), and stores the
-body while it arrives (``pump``), in a stream that no client writes. What else is known of it, its type and how it
-ended, is in another stream beside it (``ledger``): whoever closes that one has decided the outcome, be it the end of
-the body, an abort at some other node, or a reader who finds that the process which asked is gone (``lease``).
+The process that receives a request calls the upstream server and appends the body, as it arrives, to a stream that
+clients cannot write. A second stream holds the content type and the outcome. The first process to close that stream
+decides the outcome: the body ended, a client aborted it through any node, or a reader found that the recording process
+is gone.
 
-Whom one may ask is a list of patterns (``allowed``), and who has a URL of a response may read it (``signing``).
+- ``wiring``, ``service``: the feature's entry point, and the components of an enabled proxy.
+- ``routes``, ``passthrough``, ``paths``: the ``/v1/proxy`` API and the ``/x/NAME`` routes.
+- ``manager``: the responses in flight.
+- ``recorder``: appends one body, exactly once.
+- ``metadata``: the stream that holds the content type and the outcome.
+- ``leases``: liveness of the recording processes.
+- ``signed_urls``: URLs that authorize reading and aborting one response.
+
+Upstream requests and their allowlist are in ``egress``. Only an enabled proxy may load them, because they import
+aiohttp and ada-url. See ``features`` for the other import rules.
 """

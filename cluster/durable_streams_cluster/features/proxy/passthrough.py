@@ -12,11 +12,11 @@ from durable_streams_cluster.egress import allowlist
 from durable_streams_cluster.egress import headers as forwarding
 from durable_streams_cluster.egress.allowlist import Target
 from durable_streams_cluster.egress.client import Reply, UpstreamError, Upstreams
+from durable_streams_cluster.features.proxy import paths
 from durable_streams_cluster.features.proxy.manager import Responses
 from durable_streams_cluster.features.proxy.metadata import BINARY, Ending, RefusedError, body_path
 from durable_streams_cluster.features.proxy.routes import METHODS, Asking, ProxyApi, ProxyError, refusal
 from durable_streams_cluster.http_api import headers as h
-from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.extensions import BrokenOff, Gateway, Receive, Request, Send
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.responses import Response
@@ -27,7 +27,7 @@ LOOK_S = 60.0
 
 
 class Routes:
-    """See ``gateway.apis.Api``."""
+    """See ``http_api.extensions.Api``."""
 
     def __init__(
         self,
@@ -49,10 +49,10 @@ class Routes:
         self._page_bytes = page_bytes
 
     def drain(self) -> None:
-        """See ``gateway.apis.Api``."""
+        """See ``http_api.extensions.Api``."""
 
     async def serve(self, request: Request) -> Response | None:
-        """See ``gateway.apis.Api``."""
+        """See ``http_api.extensions.Api``."""
         try:
             owner = await self._check(request)
             target = self._target(request)

@@ -12,12 +12,12 @@ from durable_streams_cluster.egress import headers as forwarding
 from durable_streams_cluster.egress.allowlist import Allowed, Target
 from durable_streams_cluster.egress.client import Reply, UpstreamError, Upstreams, UpstreamTimeout
 from durable_streams_cluster.egress.headers import RawHeaders
-from durable_streams_cluster.features.proxy import signed_urls
+from durable_streams_cluster.features.proxy import paths, signed_urls
 from durable_streams_cluster.features.proxy.manager import Responses
 from durable_streams_cluster.features.proxy.metadata import BINARY, Ending, Entry, RefusedError, body_path
 from durable_streams_cluster.features.proxy.signed_urls import Verdict
 from durable_streams_cluster.http_api import headers as h
-from durable_streams_cluster.http_api import paths, requests
+from durable_streams_cluster.http_api import requests
 from durable_streams_cluster.http_api import responses as status
 from durable_streams_cluster.http_api.extensions import Gateway, Message, Request
 from durable_streams_cluster.http_api.headers import COMMON
@@ -46,7 +46,7 @@ def refusal(
 
 
 class ProxyApi:
-    """See ``gateway.apis.Api``."""
+    """See ``http_api.extensions.Api``."""
 
     def __init__(
         self, config: ProxyConfig, gateway: Gateway, responses: Responses, upstreams: Upstreams, clock: Clock
@@ -59,11 +59,11 @@ class ProxyApi:
         self._clock = clock
 
     def drain(self) -> None:
-        """See ``gateway.apis.Api``."""
+        """See ``http_api.extensions.Api``."""
         self._responses.drain()
 
     async def serve(self, request: Request) -> Response | None:
-        """See ``gateway.apis.Api``."""
+        """See ``http_api.extensions.Api``."""
         try:
             response = request.path[len(paths.PROXY) :].decode("latin-1").strip("/")
             return await self._serve(request, response, _parameters(request.query))

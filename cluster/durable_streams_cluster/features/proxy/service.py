@@ -7,10 +7,10 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress.client import Upstreams
+from durable_streams_cluster.features.proxy import paths
 from durable_streams_cluster.features.proxy.manager import Responses
 from durable_streams_cluster.features.proxy.passthrough import Routes
 from durable_streams_cluster.features.proxy.routes import ProxyApi
-from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.extensions import Gateway, HttpRoutes
 
 

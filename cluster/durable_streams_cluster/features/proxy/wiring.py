@@ -1,7 +1,8 @@
 """Wiring of the proxy feature, which the ``proxy.secret`` setting enables."""
 
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
-from durable_streams_cluster.http_api import paths, responses
+from durable_streams_cluster.features.proxy import paths
+from durable_streams_cluster.http_api import responses
 from durable_streams_cluster.http_api.extensions import HttpRoutes, Request
 from durable_streams_cluster.http_api.responses import Response
 

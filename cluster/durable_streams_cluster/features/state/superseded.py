@@ -1,6 +1,6 @@
 """Which change events of a stream (Durable State) are void, because of what comes later. Pure.
 
-A row is what its events made of it, field by field (``folding``). So an event is void once it was followed by the
+A row is what its events made of it, field by field (``materialize``). So an event is void once it was followed by the
 deletion of its row, by a ``reset``, or by one event that names all fields that it names. The last deletion of a row is
 needed by those who read on from before it, until it is old (``compaction.old_deletions``). What is no such event stays.
 

@@ -1,4 +1,12 @@
-"""Documents of Yjs: what the bytes of their updates mean. Merging is done in a process of its own.
+"""Collaborative Yjs documents over HTTP (YJS-PROTOCOL). A document is stored as a stream of updates.
 
-Documents of Yjs over HTTP: edited together by browsers and agents (YJS-PROTOCOL).
+- ``wiring``: the feature's entry point.
+- ``routes``, ``paths``, ``responses``: the HTTP API, and the mapping from URLs to streams.
+- ``writer``: validates updates and appends them.
+- ``awareness``, ``rooms``: presence and cursors, which are kept in memory and broadcast to other processes.
+- ``compactor``: the leader task that replaces the prefix of a document's stream with merged updates.
+- ``update_codec``, ``merge``: decoding and merging of updates, without I/O.
+- ``merge_process``, ``merge_worker``: the subprocess that runs them, so that they do not block the event loop.
+
+This package uses the SDK's lib0 codec and must not import pycrdt. See ``features`` for the other import rules.
 """

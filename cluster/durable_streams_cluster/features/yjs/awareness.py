@@ -1,7 +1,7 @@
 """Presence over HTTP (YJS-PROTOCOL 5.6 to 5.8, 5.10): ``?awareness=NAME`` of a document.
 
 Every document has the presence ``default``, and others as long as somebody uses them. What is said there is on no
-record (``rooms``); that one was made by PUT is (``crdt.names``).
+record (``rooms``); that one was made by PUT is (``paths``).
 """
 
 from collections.abc import Mapping

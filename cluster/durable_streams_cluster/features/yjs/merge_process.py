@@ -5,7 +5,7 @@ import contextlib
 import sys
 from asyncio.subprocess import Process
 
-from durable_streams_client._internal import lib0 as frames
+from durable_streams_client._internal import lib0
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.features.yjs.merge_worker import CHECK, DONE, MERGE, message
 
@@ -23,8 +23,8 @@ class Merger:
         self._idle: asyncio.TimerHandle | None = None
 
     async def merge(self, updates: bytes) -> list[bytes]:
-        """Few that say the same (``merging``). All stand behind their lengths. Raises ValueError, Unavailable."""
-        return list(map(frames.frame, frames.split(await self._ask(MERGE, updates))))
+        """Few that say the same (``merge``). All stand behind their lengths. Raises ValueError, Unavailable."""
+        return list(map(lib0.frame, lib0.split(await self._ask(MERGE, updates))))
 
     async def check(self, updates: bytes) -> None:
         """Raise ValueError: a client could not read one of them. Raises Unavailable."""

@@ -8,7 +8,7 @@ import os
 import sys
 from typing import BinaryIO
 
-from durable_streams_client._internal import lib0 as frames
+from durable_streams_client._internal import lib0
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.features.yjs import merge
 from durable_streams_cluster.features.yjs.update_codec import check
@@ -26,9 +26,9 @@ def message(kind: bytes, content: bytes) -> bytes:
 
 def done(kind: bytes, content: bytes) -> bytes:
     """What comes of a request. Raises ValueError."""
-    updates = frames.split(content)
+    updates = lib0.split(content)
     if kind == MERGE:
-        return b"".join(map(frames.frame, merge.merge(updates, PART_BYTES)))
+        return b"".join(map(lib0.frame, merge.merge(updates, PART_BYTES)))
     for each in updates:
         check(each)
     return b""

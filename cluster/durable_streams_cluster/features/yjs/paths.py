@@ -15,6 +15,7 @@ import msgspec
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import RESERVED
 
+PREFIX = b"/v1/yjs/"
 LOGS = f"{RESERVED}yjs/"
 BINARY = "application/octet-stream"
 """Of all that documents and presences consist of."""

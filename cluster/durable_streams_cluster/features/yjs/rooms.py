@@ -1,7 +1,7 @@
 """Presence: who is at a document now, and where their cursors are. In memory, and for half a minute.
 
 It is no part of any log: what is lost is said again within fifteen seconds, for that is how clients keep each other
-from forgetting them. A room is read as a stream is (``api.Readable``), so that all ways to read one are the same.
+from forgetting them. A room is read as a stream is (``Readable``), so that all ways to read one are the same.
 """
 
 import asyncio
@@ -136,11 +136,11 @@ class Rooms:
         return PathWatch(self, path)
 
     def register(self, path: str, token: object, wake: Callable[[], None]) -> None:
-        """See ``watching.Registry``."""
+        """See ``api.watch.Registry``."""
         self._room(path).listeners[token] = wake
 
     def remove(self, path: str, token: object) -> None:
-        """See ``watching.Registry``."""
+        """See ``api.watch.Registry``."""
         room = self._rooms.get(path)
         if room is not None:
             room.listeners.pop(token, None)

@@ -1,6 +1,6 @@
 """Documents of Yjs over HTTP (YJS-PROTOCOL 5 to 10).
 
-A document is the stream of its updates. The leader merges its beginning now and then (``runtime.documents``), and what
+A document is the stream of its updates. The leader merges its beginning now and then (``compactor``), and what
 comes of that, one update or a few, stands there in its place: so whoever reads from the start gets the snapshot and
 what came since, and ``offset=snapshot`` only names what is there.
 """
@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl, urlencode
 
 from msgspec.structs import replace
 
-from durable_streams_client._internal import lib0 as frames
+from durable_streams_client._internal import lib0
 from durable_streams_cluster.api.backpressure import Crowd
 from durable_streams_cluster.api.interface import From, Page, Streams
 from durable_streams_cluster.api.validation import BadRequest
@@ -18,12 +18,12 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import KIB, Limits
-from durable_streams_cluster.features.yjs import paths as names
+from durable_streams_cluster.features.yjs import paths
 from durable_streams_cluster.features.yjs.awareness import Presence
 from durable_streams_cluster.features.yjs.paths import BINARY, Document
 from durable_streams_cluster.features.yjs.responses import METHODS, live_query, not_allowed, of_protocol
 from durable_streams_cluster.features.yjs.writer import Writing
-from durable_streams_cluster.http_api import caching, pages, paths, requests, responses
+from durable_streams_cluster.http_api import caching, pages, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.extensions import BrokenOff, Gateway, Request
 from durable_streams_cluster.http_api.headers import COMMON, Headers
@@ -44,7 +44,7 @@ Query = Mapping[str, str]
 
 
 class YjsApi:
-    """See ``gateway.apis.Api``."""
+    """See ``http_api.extensions.Api``."""
 
     def __init__(
         self,
@@ -65,11 +65,11 @@ class YjsApi:
         self._clock = clock
 
     def drain(self) -> None:
-        """See ``gateway.apis.Api``."""
+        """See ``http_api.extensions.Api``."""
         self._presence.drain()
 
     async def serve(self, request: Request) -> Response | None:
-        """See ``gateway.apis.Api``."""
+        """See ``http_api.extensions.Api``."""
         try:
             response = await self._serve(request)
         except BadRequest as error:
@@ -79,7 +79,7 @@ class YjsApi:
         return response if response is None else of_protocol(response)
 
     async def _serve(self, request: Request) -> Response | None:
-        document = names.document(request.path[len(paths.YJS) :])
+        document = paths.document(request.path[len(paths.PREFIX) :])
         headers = h.index(request.headers)
         who = await self._gateway.who(request.scope, headers)
         query = dict(parse_qsl(request.query.decode("latin-1"), keep_blank_values=True))
@@ -236,7 +236,7 @@ def _snapshot_of(first: Page) -> bytes | None:
     """
     if not first.records or first.next.position != first.compacted:
         return None
-    updates = frames.split(first.content)
+    updates = lib0.split(first.content)
     return updates[0] if len(updates) == 1 else None
 
 

@@ -6,11 +6,10 @@ from durable_streams_cluster.features.interface import Contribution, Feature, Ga
 from durable_streams_cluster.features.yjs.awareness import Presence
 from durable_streams_cluster.features.yjs.compactor import Documents
 from durable_streams_cluster.features.yjs.merge_process import Merger
-from durable_streams_cluster.features.yjs.paths import LOGS
+from durable_streams_cluster.features.yjs.paths import LOGS, PREFIX
 from durable_streams_cluster.features.yjs.rooms import Rooms
 from durable_streams_cluster.features.yjs.routes import YjsApi
 from durable_streams_cluster.features.yjs.writer import Writing
-from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.extensions import Gateway, HttpRoutes
 from durable_streams_cluster.http_api.live import LiveReads
 
@@ -25,7 +24,7 @@ def _serve_documents(context: NodeContext | GatewayContext) -> Contribution:
         gateway.visitors.on_change(live.judge_again)
         presence = Presence(gateway, streams, rooms, live, clock)
         writing = Writing(streams, checker, limits, clock)
-        return HttpRoutes(apis={paths.YJS: YjsApi(gateway, streams, writing, presence, gateway.crowd, limits, clock)})
+        return HttpRoutes(apis={PREFIX: YjsApi(gateway, streams, writing, presence, gateway.crowd, limits, clock)})
 
     # A room's name starts with the path of its document's log.
     return Contribution(http=[http_routes], topics={LOGS: rooms.hear}, tasks=[rooms.run], on_close=[checker.aclose])

@@ -1,0 +1,4 @@
+"""URL prefixes of the proxy."""
+
+PROXY = b"/v1/proxy/"
+ROUTES = b"/x/"
