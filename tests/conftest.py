@@ -12,6 +12,7 @@ import hypothesis
 import pytest
 
 ROOT = Path(__file__).parents[1]
+NIGHTLY_TARGET = re.compile(r"^nightly-([\w-]+):.*\n(?:\t.*\n)*?\t\$\(NIGHTLY\)", re.MULTILINE)
 SERVER_COMMAND = re.compile(r"durable.streams.* (serve|gateway|cluster up)( |$)|tests\.\S+ .*serve( |$)")
 
 hypothesis.settings.register_profile("shared-machine", deadline=None, derandomize=True)
@@ -39,9 +40,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 @pytest.hookimpl(tryfirst=True)  # Before `-m` deselects anything.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Reject a nightly marker whose part no Makefile target selects, because its test would never run."""
-    parts = re.findall(
-        r"^nightly-([\w-]+):.*\n(?:\t.*\n)*?\t\$\(NIGHTLY\)", (ROOT / "Makefile").read_text(), re.MULTILINE
-    )
+    parts = NIGHTLY_TARGET.findall((ROOT / "Makefile").read_text())
     for item in items:
         for marker in item.iter_markers("nightly"):
             if marker.kwargs.get("part") not in parts:

@@ -143,6 +143,8 @@ def test_answers_outlive_who_asked_for_them(tmp_path: Path) -> None:
 
 
 async def _through_the_sdk(folder: Path) -> None:
+    from openai import AsyncOpenAI  # Installed only for the nightly tier.
+
     """OpenAI's client, told another address and nothing else."""
     async with model() as asked, cluster(folder, asked) as (nodes, client):
         n1, n2, _ = nodes.values()
