@@ -6,12 +6,12 @@ import mmap
 import random
 import shutil
 import struct
-import subprocess
 from collections.abc import Sequence
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Final
 
+from durable_streams_cluster.raft import FEATURE_LEVEL
 from tests.robustness.chaos import network
 from tests.robustness.chaos.client import Connection
 from tests.robustness.chaos.cluster import Node
@@ -20,8 +20,6 @@ from tests.robustness.power_loss.shim import Rule, Shim, build
 from tests.support.server_process import ROOT
 
 CLOCK: Final = Path(__file__).with_name("clock.c")
-PREVIOUS: Final = "4541c9dd45af244fae4a7c7c4c18e2eba10926ed"
-"""The last commit that landed before this build: what nodes are upgraded from, and go back to."""
 OFFSET: Final = struct.Struct("=q")
 SHOWN_LIMIT = 20.0
 FLUSH_BYTES, KEPT_LOG_BYTES = 4 << 20, 4 << 20
@@ -105,30 +103,21 @@ class Networks(World):
 
 
 class Builds(World):
-    """Nodes that begin with the build that landed before this one, and can run either."""
+    """Nodes that start on this build and can switch to a copy of it with a higher feature level."""
 
     def __init__(self, folder: Path, count: int) -> None:
         super().__init__(folder, count)
-        self._before = folder / "before"
+        self._next_build = folder / "next"
         self._newer: list[Node] = []
         self._up = True
 
-    @staticmethod
-    def missing() -> str:
-        return "" if (ROOT / ".git").exists() else "no history of the source"
-
     def make(self) -> None:
-        self._before.mkdir()
-        packed = subprocess.run(
-            ["git", "-C", str(ROOT), "archive", PREVIOUS, "cluster", "client", "proto"], capture_output=True, check=True
-        )
-        subprocess.run(["tar", "-x", "-C", str(self._before)], input=packed.stdout, check=True)
-        for node in self.nodes:
-            self._run(node, newer=False)
-
-    def _run(self, node: Node, *, newer: bool) -> None:
-        roots = ":".join(str(self._before / name) for name in ("cluster", "client", "proto"))
-        node.extra = {} if newer else {"PYTHONPATH": roots}
+        package = self._next_build / "durable_streams_cluster"
+        shutil.copytree(ROOT / "cluster" / package.name, package, ignore=shutil.ignore_patterns("__pycache__"))
+        core = package / "raft" / "core.py"
+        source, definition = core.read_text(), f"\nFEATURE_LEVEL = {FEATURE_LEVEL}\n"
+        assert definition in source, "FEATURE_LEVEL is no longer defined in raft/core.py"
+        core.write_text(source.replace(definition, f"\nFEATURE_LEVEL = {FEATURE_LEVEL + 1}\n"))
 
     def due(self, chance: random.Random) -> Node:
         """The next one to get the other build: all get the newer one in turn, and then the older one again."""
@@ -140,7 +129,9 @@ class Builds(World):
         """It starts with the other one; which that is."""
         newer = node not in self._newer
         self._newer.append(node) if newer else self._newer.remove(node)
-        self._run(node, newer=newer)
+        node.extra = {}
+        if newer:
+            node.extra = {"PYTHONPATH": f"{self._next_build}:{node.environment()['PYTHONPATH']}"}
         return "newer" if newer else "older"
 
 
