@@ -3,15 +3,16 @@
 import asyncio
 import collections
 import dataclasses
-import json
 import random
+import time
 from collections.abc import Callable, Iterable
 from urllib.parse import urlsplit
 
-from tests.robustness.crash import checker
-from tests.robustness.crash.history import Found, History, Op, Outcome
 from tests.robustness.crash.wire import BrokenError, Connection
-from tests.robustness.crash.workload import JSON, Pool, Stream, Worker, batch_headers, encode, url
+from tests.robustness.crash.workload import PREFIX, Pool, Stream, Worker, batch_headers, category, decode, encode
+from tests.support.history.checker import check
+from tests.support.history.records import START, Op, Recorder
+from tests.support.history.settle import settle
 from tests.support.server_process import Server
 
 WORKERS = 16
@@ -51,7 +52,7 @@ class Rounds:
     def __init__(self, server: Server, seed: str) -> None:
         self.server = server
         self.seed = seed
-        self.history = History()
+        self.history = Recorder()
         self.pool = Pool()
         self.report = Report()
         self.workers = WORKERS
@@ -69,8 +70,8 @@ class Rounds:
             if not self._running():
                 break
             touched = {op.path for op in self.history.ops[begun:]}
-            unknown = [op for op in self.history.ops[begun:] if op.outcome is Outcome.UNKNOWN]
-            self.report.unknown.update(op.kind.value for op in unknown)
+            unknown = [op for op in self.history.ops[begun:] if op.outcome == "unknown"]
+            self.report.unknown.update(map(category, unknown))
             asyncio.run(self._check(touched))
             self.report.rounds += 1
             done = len(self.history.ops) - begun
@@ -81,8 +82,12 @@ class Rounds:
             self._restart()
             if self._running():
                 asyncio.run(self._check({op.path for op in self.history.ops}))
-        self.report.acknowledged = collections.Counter(self.history.count(Outcome.ACKED))
+        self.report.acknowledged = self._acknowledged()
         return self.report
+
+    def _acknowledged(self) -> collections.Counter[str]:
+        writes = (op for op in self.history.ops if op.outcome == "acked" and op.kind != "read")
+        return collections.Counter(map(category, writes))
 
     def _running(self) -> bool:
         return self.server.process is not None and self.server.process.running
@@ -116,8 +121,7 @@ class Rounds:
                 asyncio.get_running_loop().call_later(delay, kill)
 
         seed = f"{self.seed}/{number}"
-        shared = self.history, self.pool
-        workers = [Worker(each, seed, self._address, shared) for each in range(self.workers)]
+        workers = [Worker(each, seed, self._address, self.history, self.pool) for each in range(self.workers)]
         try:
             async with asyncio.timeout(LOAD_LIMIT):
                 await asyncio.gather(*(worker.run(stopped, answered) for worker in workers))
@@ -139,94 +143,87 @@ class Rounds:
         self.server.start()
         self.report.restarts += 1
 
-    async def _check(self, paths: Iterable[str]) -> None:
-        """Read the streams, compare, settle what was unknown, and send the last batches again."""
-        found = await self._read(paths)
-        self.report.streams += len(found)
-        self.report.wrong += checker.check(self.history, found)
-        checker.resolve(self.history, found)
-        for stream in self.pool.streams:
-            if (state := found.get(stream.path)) is not None:
-                stream.closed, stream.deleted = state.closed, state.records is None
-        await self._send_again(found)
-        self.pool.forget_deleted()
-
-    async def _read(self, paths: Iterable[str]) -> dict[str, Found]:
-        # Of a URL that was made again, what is read belongs to the last stream whose creation was not refused.
-        latest: dict[str, str] = {}
-        for path in sorted(paths, key=lambda each: (url(each), int(each.partition("#")[2] or 0))):
-            if self.history.by_path[path][0].outcome is not Outcome.REFUSED or url(path) not in latest:
-                latest[url(path)] = path
-        waiting, found = list(latest.values()), {}
+    async def _check(self, paths: Iterable[str], *, send_again: bool = True) -> None:
+        """Read the streams and check the history. With ``send_again``, then retry each producer's last batch."""
+        waiting, reads = sorted(paths), {}
 
         async def reader() -> None:
             connection = Connection(*self._address)
             try:
                 while waiting:
                     path = waiting.pop()
-                    found[path] = await read(connection, path)
+                    reads[path] = await self._read(connection, path)
             finally:
                 connection.close()
 
         await asyncio.gather(*(reader() for _ in range(READERS)))
-        return found
+        self.report.streams += len(reads)
+        self._verify(reads)
+        for stream in self.pool.streams:
+            if (read := reads.get(stream.path)) is not None:
+                stream.closed, stream.deleted = read.closed, read.outcome != "acked"
+        self.pool.streams = self.pool.alive()
+        for stream in self.pool.streams:
+            if send_again and stream.path in reads:
+                await self._send_again(stream)
+            for worker, (sequence, op) in stream.producers.items():
+                if op is not None and op.outcome == "refused":
+                    stream.producers[worker] = sequence - 1, None
 
-    async def _send_again(self, found: dict[str, Found]) -> None:
-        """Each producer's last batch once more: what is there must be recognised, what is not must now be stored."""
-        connection = Connection(*self._address)
-        streams = {stream.path: stream for stream in self.pool.streams}
-        last = [op for _, op in self.pool.producers.values() if op is not None and op.outcome is not Outcome.REFUSED]
-        # Those that close come last: sent again, they may now close the stream for the others.
-        for op in sorted(last, key=lambda each: each.closes):
-            state, stream = found.get(op.path), streams.get(op.path)
-            if state is None or stream is None or state.records is None:
-                continue
-            there = op.records[0] in state.records
-            if (there and (op.closes or not stream.closed)) or (op.outcome is Outcome.UNKNOWN and not stream.closed):
-                await self._send_one_again(connection, stream, op, there)
-        connection.close()
-        # Batches of unknown outcome on streams that others closed: what was found settles them.
-        for op in (op for path in found for op in self.history.by_path[path] if op.outcome is Outcome.UNKNOWN):
-            there = op.records[0] in (found[op.path].records or ())
-            self.history.answer(op, Outcome.ACKED if there else Outcome.REFUSED, note="settled by what was found")
+    def _verify(self, reads: dict[str, Op]) -> None:
+        """Settle unknown outcomes by these reads, and check the history of their streams and related forks."""
+        failed = [read for read in reads.values() if read.outcome == "unknown"]
+        self.report.wrong += [f"{read.path}: a read failed with {read.status}: {read.body}" for read in failed]
+        settle(self.history.ops, {path: read for path, read in reads.items() if read.outcome != "unknown"})
+        roots: dict[str, str] = {}
+        for op in self.history.ops:
+            roots.setdefault(op.path, roots[op.source] if op.source else op.path)
+        families = {roots[path] for path in reads}
+        self.report.wrong += check([op for op in self.history.ops if roots[op.path] in families])
 
-    async def _send_one_again(self, connection: Connection, stream: Stream, op: Op, there: bool) -> None:
-        answer = await connection.request(
-            "POST", stream.url, batch_headers(stream, op), encode(stream.kind, op.records)
-        )
-        expected = {204} if there else {200, 204} if op.closes else {200}
-        if answer.status not in expected:
-            self.report.wrong.append(
-                f"{stream.path}: last batch {op.producer} ({op.outcome.value}, {'' if there else 'not '}found after a "
-                f"restart) was sent again and answered {answer.status}: {answer.body[:200]!r}"
-            )
-        if op.outcome is Outcome.ACKED:
-            self.report.duplicates += 1
+    async def _read(self, connection: Connection, path: str) -> Op:
+        """Read a whole stream and record that. The outcome is unknown if a request fails or HEAD disagrees with GET."""
+        op = Op(kind="read", path=path, start=START, sent=self.history.now(time.monotonic()))
+        head = await connection.request("HEAD", PREFIX + path)
+        pages, offset = [], "-1"
+        while (page := await connection.request("GET", f"{PREFIX}{path}?offset={offset}")).status == 200:
+            pages.append(decode(page.headers.get("content-type", ""), page.body))
+            if "stream-up-to-date" in page.headers:
+                break
+            if page.offset == offset:
+                raise BrokenError(f"{path}: a read at {offset} does not go on")
+            offset = page.offset
+        op.answered, op.status = self.history.now(time.monotonic()), page.status
+        if page.status == head.status == 200 and page.offset == head.offset:
+            op.outcome, op.body, op.next = "acked", "".join(pages), head.offset
+            op.up_to_date, op.closed = True, head.closed
+        elif page.status == head.status and page.status in (404, 410):
+            op.outcome, op.why = "refused", "gone"
         else:
-            self.report.sent_again += 1
-            self.history.answer(op, Outcome.ACKED, answer.offset, "sent again")
-            stream.closed = stream.closed or op.closes
+            op.body = f"GET ended at {page.offset!r}; HEAD returned {head.status} and {head.offset!r}"
+            return op
+        return self.history.add(op)
 
-
-async def read(connection: Connection, path: str) -> Found:
-    """One whole stream, page by page, and its state by HEAD."""
-    head = await connection.request("HEAD", url(path))
-    texts: list[str] = []
-    offset = "-1"
-    while True:
-        page = await connection.request("GET", f"{url(path)}?offset={offset}")
-        if page.status != 200 or head.status != page.status:
-            return Found(page.status if head.status == page.status else -page.status)
-        if page.headers.get("content-type", "").startswith(JSON):
-            texts += json.loads(page.body)
-        elif page.body:
-            lines = page.body.decode(errors="replace").split("\n")
-            texts += lines if lines[-1] else lines[:-1]
-        if "stream-up-to-date" in page.headers:
-            break
-        if page.offset == offset:
-            raise BrokenError(f"{path}: a read at {offset} does not go on")
-        offset = page.offset
-    if page.offset != head.offset:
-        return Found(-200)
-    return Found(200, tuple(texts), head.closed, head.offset)
+    async def _send_again(self, stream: Stream) -> None:
+        """Retry each producer's last batch: a stored one must be deduplicated, and a lost one must be stored now."""
+        connection = Connection(*self._address)
+        # Closing batches go last, because they would close the stream for the others.
+        for op in sorted((op for _, op in stream.producers.values() if op is not None), key=lambda op: op.closes):
+            stored = op.outcome == "acked"
+            if stream.closed and not (stored and op.closes):
+                continue
+            body = encode(stream.kind, op.body)
+            answer = await connection.request("POST", stream.url, batch_headers(stream, op), body)
+            if answer.status not in ({204} if stored else {200, 204} if op.closes else {200}):
+                self.report.wrong.append(
+                    f"{stream.path}: last batch {op.producer} ({'' if stored else 'not '}found after a restart) "
+                    f"was sent again and answered {answer.status}: {answer.body[:200]!r}"
+                )
+            elif op.status in (200, 204):
+                self.report.duplicates += 1
+            else:
+                self.report.sent_again += 1
+                op.outcome, op.why, op.status, op.next = "acked", "", answer.status, answer.offset
+                op.attempts, op.answered = op.attempts + 1, self.history.now(time.monotonic())
+                stream.closed = stream.closed or op.closes
+        connection.close()

@@ -2,20 +2,24 @@
 
 import asyncio
 import dataclasses
+import json
 import random
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable
 
-from tests.robustness.crash.history import History, Kind, Op, Outcome, record
 from tests.robustness.crash.wire import Answer, BrokenError, Connection
+from tests.support.history.records import Kind, Op, Outcome, Recorder, Why, line
 
 JSON, TEXT = "application/json", "text/plain"
 PREFIX = "/v1/stream/"
 OPEN_STREAMS = 40
+LAST = "$"
+"""Suffix of the last message of each append to a JSON stream."""
 
 
-@dataclasses.dataclass(slots=True)
+@dataclasses.dataclass(slots=True, eq=False)
 class Stream:
-    """What the workload knows of one stream. A path that was made again ends in #n; its URL is what stands before."""
+    """What the workload knows of one stream."""
 
     path: str
     kind: str
@@ -23,39 +27,48 @@ class Stream:
     offsets: list[str] = dataclasses.field(default_factory=list)
     closed: bool = False
     deleted: bool = False
+    producers: dict[int, tuple[int, Op | None]] = dataclasses.field(default_factory=dict)
+    """By worker, the next sequence number and the last batch."""
 
     @property
     def url(self) -> str:
-        return url(self.path)
+        return PREFIX + self.path
 
 
-def url(path: str) -> str:
-    return PREFIX + path.partition("#")[0]
+def as_history_body(messages: list[str]) -> str:
+    """Return JSON messages as the history records them: one line per append, as long as the stored bytes.
+
+    The checker relies on offsets counting the bytes of bodies. The server stores an append as its messages joined by
+    commas, so the line is that text with a newline in place of the last quote.
+    """
+    return "".join(f'"{message}\n' if message.endswith(LAST) else f'"{message}",' for message in messages)
 
 
-def encode(kind: str, records: Sequence[str]) -> bytes:
-    if not records:
-        return b""
-    if kind == JSON:
-        return ("[" + ",".join(f'"{text}"' for text in records) + "]").encode()
-    return "".join(f"{text}\n" for text in records).encode()
+def encode(kind: str, body: str) -> bytes:
+    """Return the request body for a body of the history."""
+    return (f'[{body[:-1]}"]' if body and kind == JSON else body).encode()
+
+
+def decode(kind: str, page: bytes) -> str:
+    """Return the body of the history for a response body."""
+    return as_history_body(json.loads(page)) if kind.startswith(JSON) else page.decode(errors="replace")
+
+
+def category(op: Op) -> str:
+    """Return the name under which reports count an operation."""
+    if op.producer is not None:
+        return "producer batch"
+    return "fork" if op.source else "close" if op.closes and op.kind == "append" else op.kind
 
 
 class Pool:
-    """The streams in use, shared by all workers, and the producers' positions."""
+    """The streams in use, shared by all workers."""
 
     def __init__(self) -> None:
         self.streams: list[Stream] = []
-        self.producers: dict[tuple[int, str], tuple[int, Op | None]] = {}
-        """(worker, path) → the next sequence number and the last batch."""
 
     def open(self) -> list[Stream]:
         return [stream for stream in self.streams if not stream.closed and not stream.deleted]
-
-    def forget_deleted(self) -> None:
-        self.streams = self.alive()
-        left = {stream.path for stream in self.streams}
-        self.producers = {key: last for key, last in self.producers.items() if key[1] in left}
 
     def alive(self) -> list[Stream]:
         return [stream for stream in self.streams if not stream.deleted]
@@ -64,9 +77,9 @@ class Pool:
 class Worker:
     """One client on one connection, doing one thing after another until it is stopped or cut off."""
 
-    def __init__(self, number: int, seed: str, address: tuple[str, int], shared: tuple[History, Pool]) -> None:
+    def __init__(self, number: int, seed: str, address: tuple[str, int], history: Recorder, pool: Pool) -> None:
         self.number = number
-        self.history, self.pool = shared
+        self.history, self.pool = history, pool
         self.wrong: list[str] = []
         self.broken = ""
         """How the connection ended before it was to."""
@@ -104,31 +117,35 @@ class Worker:
 
     async def _do(self, op: Op, stream: Stream, method: str, headers: dict[str, str]) -> Answer:
         """Send one operation and write down how it ended. Raises BrokenError, the outcome unknown, when it did not."""
-        body = encode(stream.kind, op.records)
-        answer = await self._connection.request(method, stream.url, headers, body)
-        outcome, note = verdict(op, answer)
-        if outcome is None:
-            outcome = Outcome.UNKNOWN
-            self.wrong.append(f"{op.kind.value} of {op.path} was answered {answer.status}: {answer.body[:200]!r}")
-        offset = op.offset if op.kind is Kind.FORK else answer.offset
-        self.history.answer(op, outcome, offset if outcome is Outcome.ACKED else "", note)
-        if outcome is Outcome.ACKED and offset and not stream.closed:
-            stream.offsets = [*stream.offsets[-9:], offset]
-        stream.closed = stream.closed or note == "closed" or (op.closes and outcome is Outcome.ACKED)
-        stream.deleted = stream.deleted or note == "gone" or (op.kind is Kind.DELETE and outcome is not Outcome.REFUSED)
+        answer = await self._connection.request(method, stream.url, headers, encode(stream.kind, op.body))
+        op.answered, op.status = self.history.now(time.monotonic()), answer.status
+        if (found := verdict(op, answer)) is None:
+            self.wrong.append(f"{category(op)} of {op.path} was answered {answer.status}: {answer.body[:200]!r}")
+        else:
+            op.outcome, op.why = found
+        if op.outcome == "acked" and op.kind != "delete":
+            op.next = answer.offset
+            if op.next and not stream.closed:
+                stream.offsets = [*stream.offsets[-9:], op.next]
+        stream.closed = stream.closed or op.why == "closed" or (op.closes and op.outcome == "acked")
+        stream.deleted = stream.deleted or op.why == "gone" or (op.kind == "delete" and op.outcome != "refused")
         return answer
 
-    def _op(self, kind: Kind, path: str, records: tuple[str, ...] = (), **more: object) -> Op:
-        return self.history.send(Op(kind, path, self.number, self.history.tick(), records, **more))
+    def _op(self, kind: Kind, stream: Stream, records: int = 0, **more: object) -> Op:
+        """Record the start of an operation that writes up to this many records."""
+        body = self._body(stream, records) if records else ""
+        sent = self.history.now(time.monotonic())
+        return self.history.add(Op(kind=kind, path=stream.path, client=self._label, sent=sent, body=body, **more))
 
-    def _records(self, most: int) -> tuple[str, ...]:
-        made = []
-        for _ in range(self._random.randint(1, most)):
+    def _body(self, stream: Stream, max_records: int) -> str:
+        lines = []
+        for _ in range(self._random.randint(1, max_records)):
             self._count += 1
             large = self._random.random() < 0.01
             size = self._random.randint(50_000, 300_000) if large else self._random.randint(30, 400)
-            made.append(record(f"{self._label}-{self._count}", size))
-        return tuple(made)
+            lines.append(line(f"{self._label}-{self._count}", size))
+        body = "".join(lines)
+        return as_history_body((body[:-1] + LAST).split("\n")) if stream.kind == JSON else body
 
     def _usable(self) -> Stream | None:
         mine = [stream for stream in self.pool.open() if stream.owner in {None, self.number}]
@@ -138,35 +155,34 @@ class Worker:
         self._count += 1
         stream = Stream(path or f"kill/{self._label}-{self._count}", self._random.choice([JSON, TEXT]), owner)
         closes = owner is None and self._random.random() < 0.05
-        records = self._records(3) if self._random.random() < 0.4 else ()
-        op = self._op(Kind.CREATE, stream.path, records, closes=closes)
+        records = 3 if self._random.random() < 0.4 else 0
+        op = self._op("create", stream, records, closes=closes)
         headers = {"content-type": stream.kind} | ({"stream-closed": "true"} if closes else {})
         answer = await self._do(op, stream, "PUT", headers)
-        if op.outcome is Outcome.ACKED:
+        if op.outcome == "acked":
             self.pool.streams.append(stream)
             if answer.status != 201:
                 self.wrong.append(f"a new path was answered {answer.status}")
 
     async def _append(self) -> None:
         if stream := self._usable():
-            op = self._op(Kind.APPEND, stream.path, self._records(3))
+            op = self._op("append", stream, 3)
             await self._do(op, stream, "POST", {"content-type": stream.kind})
 
     async def _batch(self) -> None:
         stream = self._usable()
         if stream is None:
             return
-        key = self.number, stream.path
-        sequence, last = self.pool.producers.get(key, (0, None))
-        if last is not None and last.outcome is Outcome.UNKNOWN:
+        sequence, last = stream.producers.get(self.number, (0, None))
+        if last is not None and last.outcome == "unknown":
             return
         closes = stream.owner is None and self._random.random() < 0.03
         producer = f"w{self.number}", 0, sequence
-        op = self._op(Kind.BATCH, stream.path, self._records(6), closes=closes, producer=producer)
-        self.pool.producers[key] = sequence + 1, op
+        op = self._op("append", stream, 6, closes=closes, producer=producer)
+        stream.producers[self.number] = sequence + 1, op
         answer = await self._do(op, stream, "POST", batch_headers(stream, op))
-        if op.outcome is Outcome.REFUSED:
-            self.pool.producers[key] = sequence, last
+        if op.outcome == "refused":
+            stream.producers[self.number] = sequence, last
         elif answer.status == 204 and not closes:
             self.wrong.append(f"batch {producer} of {stream.path} was new, yet answered as a duplicate")
 
@@ -174,8 +190,8 @@ class Worker:
         public = [stream for stream in self.pool.open() if stream.owner is None]
         if public:
             stream = self._random.choice(public)
-            records = self._records(2) if self._random.random() < 0.5 else ()
-            op = self._op(Kind.CLOSE, stream.path, records, closes=True)
+            records = 2 if self._random.random() < 0.5 else 0
+            op = self._op("append", stream, records, closes=True)
             headers = {"stream-closed": "true"} | ({"content-type": stream.kind} if records else {})
             await self._do(op, stream, "POST", headers)
 
@@ -186,31 +202,31 @@ class Worker:
             self._count += 1
             fork = Stream(f"kill/{self._label}-{self._count}-fork", source.kind)
             offset = self._random.choice(source.offsets)
-            op = self._op(Kind.FORK, fork.path, source=source.path, offset=offset)
+            op = self._op("create", fork, source=source.path, at=offset)
             headers = {"stream-forked-from": source.url, "stream-fork-offset": offset, "content-type": source.kind}
             await self._do(op, fork, "PUT", headers)
-            if op.outcome is Outcome.ACKED:
+            if op.outcome == "acked":
                 self.pool.streams.append(fork)
 
-    async def _delete(self, stream: Stream | None = None) -> None:
+    async def _delete(self) -> None:
         public = [each for each in self.pool.alive() if each.owner is None]
-        if stream is None and len(public) > OPEN_STREAMS // 4:
+        if len(public) > OPEN_STREAMS // 4:
             stream = self._random.choice(public[: len(public) // 2 + 1])
-        if stream is not None:
-            await self._do(self._op(Kind.DELETE, stream.path), stream, "DELETE", {})
+            await self._do(self._op("delete", stream), stream, "DELETE", {})
 
     async def _make_again(self) -> None:
         """Delete a stream that only this worker knows, and make it again at the same URL: the old must not return."""
         mine = [stream for stream in self.pool.alive() if stream.owner == self.number]
         if not mine:
             self._count += 1
-            await self._create(f"kill/{self._label}-{self._count}-private#1", self.number)
+            await self._create(f"kill/{self._label}-{self._count}-private", self.number)
             return
         stream = self._random.choice(mine)
-        await self._delete(stream)
-        if self.history.by_path[stream.path][-1].outcome is Outcome.ACKED:
-            name, _, number = stream.path.partition("#")
-            await self._create(f"{name}#{int(number) + 1}", self.number)
+        op = self._op("delete", stream)
+        await self._do(op, stream, "DELETE", {})
+        if op.outcome == "acked":
+            self.pool.streams.remove(stream)
+            await self._create(stream.path, self.number)
 
 
 def batch_headers(stream: Stream, op: Op) -> dict[str, str]:
@@ -225,28 +241,22 @@ def batch_headers(stream: Stream, op: Op) -> dict[str, str]:
     return headers | ({"stream-closed": "true"} if op.closes else {})
 
 
-def verdict(op: Op, answer: Answer) -> tuple[Outcome | None, str]:
-    """What an answer says became of an operation; None when no server should have answered so."""
-    match op.kind, answer.status:
-        case Kind.CREATE | Kind.FORK, 200 | 201:
-            return Outcome.ACKED, ""
-        case Kind.BATCH, 200 | 204:
-            return Outcome.ACKED, ""
-        case Kind.APPEND | Kind.CLOSE | Kind.DELETE, 204:
-            return Outcome.ACKED, ""
-        case Kind.FORK, 404 | 409 | 410:
-            return Outcome.REFUSED, "source gone"
-        case Kind.APPEND | Kind.BATCH | Kind.CLOSE, 409 if answer.closed:
-            return Outcome.REFUSED, "closed"
-        case Kind.APPEND | Kind.BATCH | Kind.CLOSE | Kind.DELETE, 404 | 410:
-            return Outcome.REFUSED, "gone"
+def verdict(op: Op, answer: Answer) -> tuple[Outcome, Why] | None:
+    """Return the outcome that a response reports, or None if the response is not a valid one."""
+    match category(op), answer.status:
+        case ("create" | "fork", 200 | 201) | ("producer batch", 200 | 204) | ("append" | "close" | "delete", 204):
+            return "acked", ""
+        case "fork", 404 | 409 | 410:
+            return "refused", "source"
+        case "append" | "producer batch" | "close", 409 if answer.closed:
+            return "refused", "closed"
+        case "append" | "producer batch" | "close" | "delete", 404 | 410:
+            return "refused", "gone"
         case _, 504:
-            return Outcome.UNKNOWN, "504"
+            return "unknown", ""
         case _, 409 if answer.code == "outcome_unknown":
-            return Outcome.UNKNOWN, "outcome_unknown"
-        case _, 507:
-            return Outcome.REFUSED, "507"
-        case _, 429 | 503:
-            return Outcome.REFUSED, "not now"
+            return "unknown", ""
+        case _, 429 | 503 | 507:
+            return "refused", "not now"
         case _:
-            return None, f"unexpected {answer.status}"
+            return None

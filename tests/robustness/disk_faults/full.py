@@ -6,12 +6,12 @@ import os
 import random
 import shutil
 import subprocess
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.robustness.crash.history import Kind, Outcome
 from tests.robustness.crash.wire import Answer, Connection
-from tests.robustness.crash.workload import PREFIX
+from tests.robustness.crash.workload import PREFIX, category
 from tests.robustness.disk_faults.life import NEVER, ContradictionError, Life, SmallDiskServer
 
 OWN = "507 with Retry-After before RocksDB fails; reads, deletes, closes go on; appends work again without a restart"
@@ -118,7 +118,7 @@ async def _fill(life: Life, most: int, size: int = FILLER) -> list[str]:
     kind = {"content-type": "application/octet-stream"}
     try:
         while len(made) * 5 < most:
-            path = f"{PREFIX}filler/{life.history.tick()}"
+            path = f"{PREFIX}filler/{uuid.uuid4()}"
             answer = await connection.request("PUT", path, kind)
             if answer.status == 507:
                 _says_why(answer)
@@ -152,9 +152,9 @@ def _full(life: Life) -> None:
         life.load(150)
         if not life._running():
             raise ContradictionError(f"it ended on a full disk: {life.last_words()}")
-        refused = [op for op in life.history.ops[begun:] if op.outcome is Outcome.REFUSED and op.note == "507"]
-        if wrong := [op for op in refused if not op.records and op.kind not in {Kind.CREATE, Kind.FORK}]:
-            raise ContradictionError(f"{wrong[0].kind.value} was refused on a full disk")
+        refused = [op for op in life.history.ops[begun:] if op.status == 507]
+        if wrong := [op for op in refused if not op.body and op.kind != "create"]:
+            raise ContradictionError(f"{category(wrong[0])} was refused on a full disk")
         life.check(send_again=False)
         if refused:
             return
@@ -180,7 +180,7 @@ async def _delete(life: Life, paths: list[str]) -> None:
 async def _room_again(life: Life) -> bool:
     """Whether appends are taken, after a while, by the same process."""
     connection = Connection(*life._address)
-    path = f"{PREFIX}filler/again-{life.history.tick()}"
+    path = f"{PREFIX}filler/again-{uuid.uuid4()}"
     try:
         async with asyncio.timeout(WAIT):
             while True:

@@ -7,9 +7,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from tests.robustness.crash import checker
-from tests.robustness.crash.history import Found, Outcome
-from tests.robustness.crash.rounds import WORKERS, Rounds, read
+from tests.robustness.crash.rounds import WORKERS, Rounds
 from tests.robustness.crash.wire import BrokenError, Connection
 from tests.robustness.crash.workload import Worker
 from tests.robustness.power_loss.rounds import PowerServer
@@ -146,7 +144,7 @@ class Life(Rounds):
 
         seed = f"{self.seed}/{self._loads}"
         self._loads += 1
-        workers = [Worker(each, seed, self._address, (self.history, self.pool)) for each in range(WORKERS)]
+        workers = [Worker(each, seed, self._address, self.history, self.pool) for each in range(WORKERS)]
         async with asyncio.timeout(LOAD_LIMIT):
             working = asyncio.gather(*(worker.run(stopped, answered) for worker in workers))
             if meanwhile is not None:
@@ -165,48 +163,32 @@ class Life(Rounds):
 
         ``send_again``: then send each producer's last batch again, as ``Rounds`` does.
         """
-        if sum(self.history.count(Outcome.ACKED).values()) < ENOUGH:
+        if self._acknowledged().total() < ENOUGH:
             raise ContradictionError("hardly anything was acknowledged: nothing was tried")
         paths = {op.path for op in self.history.ops}
-        asyncio.run(self._check(paths) if send_again else self._compare(paths))
+        asyncio.run(self._check(paths, send_again=send_again))
         if self.report.wrong:
             raise ContradictionError("; ".join(self.report.wrong[:5]))
-
-    async def _compare(self, paths: set[str]) -> None:
-        """As ``_check``, but batches of unknown outcome are settled by what is found, not by sending them again."""
-        found = await self._read(paths)
-        self.report.wrong += checker.check(self.history, found)
-        checker.resolve(self.history, found)
-        for stream in self.pool.streams:
-            if (state := found.get(stream.path)) is not None:
-                stream.closed, stream.deleted = state.closed, state.records is None
-        for key, (_, op) in self.pool.producers.items():
-            if op is not None and op.outcome is Outcome.UNKNOWN and op.path in found and op.producer is not None:
-                there = op.records[0] in (found[op.path].records or ())
-                self.history.answer(op, Outcome.ACKED if there else Outcome.REFUSED, note="settled by what was found")
-                self.pool.producers[key] = op.producer[2] + there, op if there else None
-        self.pool.forget_deleted()
 
     def check_until_it_ends(self) -> bool:
         """Read every stream; whether all could be read. What could be read must be right, even if the node ends."""
         return asyncio.run(self._read_until_it_ends())
 
     async def _read_until_it_ends(self) -> bool:
-        paths = sorted({op.path for op in self.history.ops if op.outcome is not Outcome.REFUSED and "#" not in op.path})
-        found: dict[str, Found] = {}
+        paths = sorted({op.path for op in self.history.ops if op.outcome != "refused"})
+        reads = {}
         connection = Connection(*self._address)
         try:
             for path in paths:
-                state = await read(connection, path)
-                if abs(state.status) == 503:
+                read = await self._read(connection, path)
+                if read.status == 503:
                     return False
-                found[path] = state
+                reads[path] = read
         except BrokenError:
             return False
         finally:
             connection.close()
-            # Of a fork, the source may be among what could not be read any more: then it is not compared with it.
-            self.report.wrong += checker.check(self.history, found)
+            self._verify(reads)
         return True
 
     def go_on(self) -> None:

@@ -9,7 +9,6 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from tests.robustness.crash.history import Outcome
 from tests.robustness.disk_faults.life import NEVER, ContradictionError, FaultServer, Life
 from tests.robustness.power_loss.shim import ANY, Kind, Rule
 from tests.support.server_process import Server
@@ -58,7 +57,7 @@ def failing(folder: Path, seed: str, file: str, kind: Kind) -> str:
             raise ContradictionError(f"it ended before any call failed: {words}")
         if not fnmatch.filter(re.findall(r"/[\w.-]+(?=[:' ])", words), f"/{pattern.rpartition('/')[2]}"):
             raise ContradictionError(f"it does not name the file: {words}")
-        told = {op.note for op in life.history.ops[begun:] if op.outcome is Outcome.UNKNOWN and op.note}
+        told = {op.status for op in life.history.ops[begun:] if op.outcome == "unknown" and op.status}
         if told:
             raise ContradictionError(f"what was in flight was answered: {told}")
         life.begin()
@@ -123,7 +122,7 @@ async def _probe(server: Server, life: Life, begun: int) -> None:
         if not life._running():
             raise ContradictionError(f"it ended in a stall: {life.last_words()}")
         shown = await asyncio.to_thread(_metrics, server)
-        refused = sum(op.note == "not now" for op in life.history.ops[begun:])
+        refused = sum(op.status in (429, 503) for op in life.history.ops[begun:])
     late = re.findall(r'event_loop_lag_seconds_bucket\{le="([^"]+)"\} ([0-9.]+)', shown)
     counts = Counter({bound: float(count) for bound, count in late})
     if counts["+Inf"] - counts["0.5"] > 1:  # Once the machine itself may have stood still.

@@ -41,6 +41,7 @@ def check(ops: Sequence[Op], bounds: Bounds | None = None) -> list[str]:
             wrong += rule(path)
         wrong += check_producers(those, path.may_be_gone)
     wrong += _sources(ops, paths, bounds or Bounds())
+    wrong += _soft_deletes(ops, paths)
     wrong += check_live(content, paths)
     return wrong
 
@@ -197,7 +198,7 @@ def _existence(path: Path) -> Iterator[str]:
 def _freshness(path: Path) -> Iterator[str]:
     """A read that was told it has all has all that anybody was told of before it was sent."""
     told = [op for op in path.ops if op.outcome == "acked" and op.next and op.kind != "create"]
-    told += [op for op in path.acked if op.kind == "create" and op.body]
+    told += [op for op in path.acked if op.kind == "create" and op.next and (op.body or op.source)]
     reached = _Newest(told, _reached)
     for op in path.acked:
         if op.kind != "read" or not op.up_to_date:
@@ -272,3 +273,20 @@ def _sources(ops: Sequence[Op], paths: Mapping[str, Sequence[Op]], bounds: Bound
             since = _Newest([each for each in path.acked if each.kind != "delete"], _sent).before(op.sent)
             if since is not None and not path.may_be_gone(since, op):
                 yield f"{name(op)} found no source, though {name(since)} found it and nobody deleted it"
+
+
+def _soft_deletes(ops: Sequence[Op], paths: Mapping[str, Sequence[Op]]) -> Iterator[str]:
+    """A deleted stream answers 410 while it has forks, and 404 if it never had one."""
+    forks: dict[str, list[Op]] = {}
+    for op in ops:
+        if op.source and op.outcome != "refused":
+            forks.setdefault(op.source, []).append(op)
+    for op in ops:
+        if op.kind != "read" or op.why != "gone":
+            continue
+        if op.status == 410 and op.path not in forks:
+            yield f"{name(op)} got 410, though the stream never had a fork"
+        for fork in forks.get(op.path, ()) if op.status == 404 else ():
+            deleted = any(each.kind == "delete" and each.outcome != "refused" for each in paths[fork.path])
+            if fork.outcome == "acked" and _end(fork) < op.sent and not deleted:
+                yield f"{name(op)} got 404 instead of 410, though its fork {fork.path} exists"

@@ -39,6 +39,8 @@ class Op(msgspec.Struct, kw_only=True, omit_defaults=True):
     answered: float | None = None
     outcome: Outcome = "unknown"
     why: Why = ""
+    status: int = 0
+    """HTTP status of the response; 0 if there was none, or the client does not record it."""
     body: str = ""
     """What create or append brings; what read or live got."""
     start: str = ""
