@@ -8,15 +8,15 @@ from pathlib import Path
 
 from durable_streams_cluster.api.interface import Described, From, Page
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.limits import MIB, Limits
+from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.streams.commands import Append, Compact, Create, Delete, Fork, Kept, Producer, Trim
 from durable_streams_cluster.streams.outcomes import Created
-from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.replica.harness import alone
+from tests.support.virtual_time_node import new_driver, start_driver
 
 TEXT = "text/plain"
 JSON = "application/json"
@@ -52,12 +52,10 @@ async def streams_in(directory: Path) -> AsyncIterator[tuple[LocalStreams, Drive
     def fatal(error: BaseException) -> None:
         raise error
 
-    limits = Limits()
     replica = alone(kv, Now(clock.steady_ms(), clock.wall_ms()))
-    driver = Driver(replica, kv, clock, limits, Metrics(), fatal)
+    driver = new_driver(replica, kv, clock, on_fatal=fatal)
     try:
-        await driver.start()
-        yield LocalStreams(driver, limits), driver
+        yield await start_driver(driver), driver
         await driver.drain()
     finally:
         driver.close()
@@ -107,20 +105,20 @@ async def build(directory: Path) -> None:
             await streams.append(append("trimmed", body))
         ref = streams.lifetimes.here("trimmed")
         assert isinstance(ref, tuple)
-        await driver.propose(Trim("trimmed", ref[0].id, len(b"forgotten")), 0)
+        await driver.group.propose(Trim("trimmed", ref[0].id, len(b"forgotten")), 0)
         await streams.create(create("compacted", JSON))
         for number in range(4):
             await streams.append(append("compacted", b"%d" % number, JSON))
         ref = streams.lifetimes.here("compacted")
         assert isinstance(ref, tuple)
-        await driver.propose(Compact("compacted", ref[0].id, 0, (Kept(2, b"1"),), upto=3), 0)
+        await driver.group.propose(Compact("compacted", ref[0].id, 0, (Kept(2, b"1"),), upto=3), 0)
         await streams.create(create("gapped", body=b"its fork's, "))
         await streams.create(create("gapped-fork", None, fork=Fork("gapped", None, 0)))
         for body in (b"nobody's, ", b"kept"):
             await streams.append(append("gapped", body))
         ref = streams.lifetimes.here("gapped")
         assert isinstance(ref, tuple)
-        await driver.propose(Trim("gapped", ref[0].id, len(b"its fork's, nobody's, ")), 0)
+        await driver.group.propose(Trim("gapped", ref[0].id, len(b"its fork's, nobody's, ")), 0)
         await streams.create(create("owned", body=b"counted", owner="ann"))
 
 
@@ -155,7 +153,7 @@ async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
         confirmed = await streams.create(create("fork", None, fork=Fork("json", None, 0)))
         assert isinstance(confirmed, Created)
         lines.append({"confirmed": confirmed.existed})
-        if accounts := driver.replica.group.store.committed.accounts("", 10):
+        if accounts := driver.group.view.accounts("", 10):
             lines.append({"accounts": [[owner, kept.streams, kept.stored] for owner, kept in accounts]})
     return "".join(json.dumps(line) + "\n" for line in lines)
 

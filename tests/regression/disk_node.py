@@ -9,13 +9,13 @@ from typing import Any
 
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.replica.harness import alone
 from tests.cluster.storage.crashes import reopen
+from tests.support.virtual_time_node import new_driver
 
 
 class DiskNode:
@@ -26,8 +26,8 @@ class DiskNode:
         self.fatal: list[BaseException] = []
         clock, limits, metrics = SystemClock(), Limits(), Metrics()
         replica = alone(self.kv, Now(clock.steady_ms(), clock.wall_ms()))
-        self.driver = Driver(replica, self.kv, clock, limits, metrics, self.fatal.append)
-        self.streams = LocalStreams(self.driver, limits)
+        self.driver = new_driver(replica, self.kv, clock, metrics=metrics, on_fatal=self.fatal.append)
+        self.streams = LocalStreams(self.driver.group, limits)
         self.app = GatewayApp(self.streams, limits, clock, Random(1), metrics)
 
 
@@ -36,7 +36,7 @@ async def serving_from(path: Path) -> AsyncIterator[Any]:
     """A node on ``path``, drained and closed at the end."""
     node = DiskNode(path)
     try:
-        await node.driver.start()
+        await node.driver.start(node.streams.lifetimes)
         yield node
         await node.driver.drain()
     finally:

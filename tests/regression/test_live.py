@@ -132,7 +132,7 @@ def test_no_end_is_lost_between_read_and_wait(what: str, before: bool, live: str
             assert exchange.status == (204 if live == "long-poll" else 200)
             assert exchange.ended
         assert world.metrics.live_readers == {"long-poll": 0, "sse": 0}
-        assert not world.driver.tails._waiting
+        assert not world.driver.group.notifier._waiting
 
     simulate(main)
 

@@ -106,7 +106,7 @@ async def race(first: str, order: tuple[str, ...], sizes: tuple[int, ...], *, pi
     for exchange in (*polls, *streams):
         exchange.leave()
         await exchange.finish()
-    assert not world.driver.tails._waiting, "nobody is left waiting"
+    assert not world.driver.group.notifier._waiting, "nobody is left waiting"
     assert (world.driver.admission.waiting, world.driver.admission.inflight_bytes) == (0, 0)
 
 

@@ -21,7 +21,7 @@ from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.feature_level import LevelApplied
-from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.service.local import LocalStreams
@@ -161,7 +161,7 @@ class Life:
         except CorruptData as damage:
             node.world.node_failed(self, damage)
             return
-        await self.driver.start()
+        await self.driver.start(self.streams.lifetimes)
         self.serves = True
         await self._jobs.run()
 
@@ -170,26 +170,40 @@ class Life:
         node.world.observer.starts(node)
         kv = node.disk.open()
         number = node.random.getrandbits(62) + 1
-        place = Place(node.name, stored.first_membership, number, "", stored.incarnation, node.level)
+        identity = ReplicaIdentity(
+            node=node.name,
+            initial_membership=stored.first_membership,
+            run_id=number,
+            instance_id=stored.incarnation,
+            max_feature_level=node.level,
+        )
         now = Now(clock.steady_ms(), clock.wall_ms())
-        self.replica = Replica(place, kv, now, random=node.dice, settings=node.world.settings)
-        self.driver = Driver(self.replica, kv, clock, LIMITS, self.metrics, self._fatal)
-        self.driver.watchers.append(node.know_level)
-        self.streams = LocalStreams(self.driver, LIMITS, POLICIES)
+        self.replica = Replica(identity, kv, now, random=node.dice, settings=node.world.settings)
+        self.driver = Driver(
+            replica=self.replica,
+            kv=kv,
+            clock=clock,
+            limits=LIMITS,
+            metrics=self.metrics,
+            transport=self.belonging.peers,
+            traces=None,
+            data_dir="its data directory",
+            on_fatal=self._fatal,
+        )
+        self.driver.subscribe(node.know_level)
+        self.streams = LocalStreams(self.driver.group, LIMITS, POLICIES)
         self.app = GatewayApp(self.streams, LIMITS, clock, Random(1), self.metrics)
-        self.compactor = Compaction(self.driver, POLICIES)
+        self.compactor = Compaction(self.driver.group, POLICIES)
         merger = Here(lambda: node.random.uniform(0.001, 0.1))
-        documents = Documents(self.driver, merger, MERGED_AFTER, 1 << 20)
+        documents = Documents(self.driver.group, merger, MERGED_AFTER, 1 << 20)
         rng = Random(node.random.getrandbits(62))
-        subscribing = Subscribing(self.driver, self.streams, Hooks(self), LIMITS, clock, rng, self.metrics)
+        subscribing = Subscribing(self.driver.group, self.streams, Hooks(self), LIMITS, clock, rng, self.metrics)
         self.controls = subscribing.controls
         self._jobs = Jobs(
-            self.driver,
+            self.driver.group,
             self.streams,
-            clock,
-            self.metrics,
             end_live_reads=lambda: None,
-            tasks=[documents.run, documents.calm, *subscribing.chores],
+            tasks=[self.driver.run_maintenance, documents.run, documents.calm, *subscribing.chores],
             leader_tasks=[self.compactor.round],
         )
         self._turn, self.replica.turn = self.replica.turn, self._watched_turn  # type: ignore[method-assign]
@@ -278,7 +292,7 @@ class Life:
             return
         self.stopping = True
         led = self.replica.group.core.role is Role.LEADER
-        await self.driver.hand_over.run()
+        await self.driver.transfer_leadership()
         self.node.world.marks["transfer"] += led and self.replica.group.core.role is not Role.LEADER
         self.app.drain()
         self.draining = True

@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from durable_streams_cluster.api.interface import From, Page
-from durable_streams_cluster.driver.scheduler import TICK_S
+from durable_streams_cluster.driver.ticker import TICK_S
 from durable_streams_cluster.raft import Remove, Role
 from durable_streams_cluster.service.expiry import SETTLING_MS
 from durable_streams_cluster.streams.commands import Append, Create, Expire
@@ -81,7 +81,7 @@ def test_what_ended_for_a_leader_that_was_is_asked_of_the_one_that_is() -> None:
         late = Expire("w", ref.id, meta.touched_at)
 
         async def expire(life: Life) -> Outcome:
-            return await life.driver.propose(late, 100)
+            return await life.driver.group.propose(late, 100)
 
         await ask(second, expire)
         assert isinstance(await append(first), Appended)
@@ -126,7 +126,7 @@ def test_the_only_voter_that_is_left_leads_again() -> None:
 
         async def hand_over(life: Life) -> None:
             life.replica.group.transfer_to(second.name)
-            life.driver._go_on()
+            life.driver._ready_loop.schedule_step()
 
         await remove(third)
         world.end(third)
@@ -164,7 +164,7 @@ def test_a_leader_whose_clock_was_wrong_from_the_start_ends_no_stream_by_date() 
         await asyncio.sleep(3)
         ends_ms = WALL_START_MS + round(world.loop.now_s * 1000) + 1_800_000
         await ask(first, lambda life: life.streams.create(Create("d", TEXT, None, ends_ms, False, b"kept", None)))
-        assert await ask(first, lambda life: life.driver.hand_over.run(second.name))
+        assert await ask(first, lambda life: life.driver.transfer_leadership(second.name))
         await asyncio.sleep(5)
         assert world.leader is second
         assert isinstance(await ask(third, lambda life: life.streams.read("d", From.START)), Page)

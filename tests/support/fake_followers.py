@@ -1,9 +1,9 @@
 """A leader of three in simulated time, whose followers are played."""
 
 import asyncio
+from unittest.mock import patch
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
-from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver import driver as driver_module
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.raft import Membership, Room
@@ -18,13 +18,12 @@ from durable_streams_cluster.raft.messages import (
     VoteReply,
 )
 from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.messages import Addressed, PeerMessage
 from durable_streams_cluster.replica.replica import ONLY_GROUP, Replica
-from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport import codec
 from durable_streams_cluster.transport.send_queue import Kind
-from tests.support.virtual_time_node import SimulatedClock, SimulatedDisk, StallingKv
+from tests.support.virtual_time_node import SimulatedClock, SimulatedDisk, StallingKv, new_driver, start_driver
 
 HERE, NEXT, OTHER = NodeId("n1"), NodeId("n2"), NodeId("n3")
 
@@ -82,13 +81,10 @@ def one_of(membership: Membership, kv: StallingKv | None = None) -> tuple[Driver
     clock, kv, followers = SimulatedClock(), kv or StallingKv(), Followers()
     member = membership.member(HERE)
     assert member is not None
-    place = Place(HERE, membership, 1, directory=member.incarnation)
-    replica = Replica(place, kv, Now(clock.steady_ms(), clock.wall_ms()), random=lambda _: 0)
-    kept, driver_module.Disk = driver_module.Disk, SimulatedDisk  # type: ignore[misc, assignment]
-    try:
-        driver = Driver(replica, kv, clock, Limits(), Metrics(), lambda _: None, followers)
-    finally:
-        driver_module.Disk = kept  # type: ignore[misc]
+    identity = ReplicaIdentity(node=HERE, initial_membership=membership, run_id=1, instance_id=member.incarnation)
+    replica = Replica(identity, kv, Now(clock.steady_ms(), clock.wall_ms()), random=lambda _: 0)
+    with patch.object(driver_module, "Disk", SimulatedDisk):
+        driver = new_driver(replica, kv, clock, transport=followers)
     followers.driver = driver
     return driver, followers
 
@@ -96,7 +92,7 @@ def one_of(membership: Membership, kv: StallingKv | None = None) -> tuple[Driver
 async def leading() -> tuple[Driver, Followers]:
     driver, followers = one_of(Membership.of(HERE, NEXT, OTHER))
     replica = driver.replica
-    await driver.start()
+    await start_driver(driver)
     while not replica.group.can_read:  # noqa: ASYNC110  # time is simulated
         await asyncio.sleep(0.01)
     return driver, followers

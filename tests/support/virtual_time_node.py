@@ -5,11 +5,14 @@ import selectors
 from collections.abc import Callable, Coroutine
 from random import Random
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 from durable_streams_cluster.api.interface import Described, From, Page
+from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver import driver as driver_module
+from durable_streams_cluster.driver.admission import NodeReplica
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.features.subscriptions.webhooks import Webhooks
 from durable_streams_cluster.features.subscriptions.wiring import Subscribing
@@ -17,10 +20,11 @@ from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.service.local import LocalStreams
-from durable_streams_cluster.storage.kv import Space, WriteBatch, WriteStalled
+from durable_streams_cluster.storage.kv import Kv, Space, WriteBatch, WriteStalled
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.streams.commands import Append, Create, Fork
 from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.transport.interface import Nowhere
 from tests.cluster.replica.harness import alone
 
 T = TypeVar("T")
@@ -140,44 +144,72 @@ class StallingKv(MemoryKv):
         super().write(batch)
 
 
+def new_driver(replica: NodeReplica, kv: Kv, clock: Clock, **overrides: Any) -> Driver:
+    """Return a driver without peers or tracing, unless ``overrides`` supplies them."""
+    defaults: dict[str, Any] = {
+        "limits": Limits(),
+        "metrics": Metrics(),
+        "transport": Nowhere(),
+        "traces": None,
+        "data_dir": "/somewhere",
+        "on_fatal": lambda _: None,
+    }
+    return Driver(replica=replica, kv=kv, clock=clock, **defaults | overrides)
+
+
+async def start_driver(driver: Driver) -> LocalStreams:
+    """Start a driver with the default limits and no policies, and return its stream service."""
+    streams = LocalStreams(driver.group, Limits())
+    await driver.start(streams.lifetimes)
+    return streams
+
+
 class World:
     """One node on a store, from the driver up to the HTTP application."""
 
-    def __init__(self, kv: StallingKv, limits: Limits, clock: SimulatedClock) -> None:
+    def __init__(self, kv: StallingKv, limits: Limits, clock: SimulatedClock, **overrides: Any) -> None:
         self.kv, self.limits, self.clock = kv, limits, clock
         self.metrics = Metrics()
         self.fatal: list[BaseException] = []
         replica = alone(kv, Now(clock.steady_ms(), clock.wall_ms()))
-        kept, driver_module.Disk = driver_module.Disk, SimulatedDisk  # type: ignore[misc, assignment]
-        try:
-            self.driver = Driver(replica, kv, clock, limits, self.metrics, self.fatal.append)
-        finally:
-            driver_module.Disk = kept  # type: ignore[misc]
+        with patch.object(driver_module, "Disk", SimulatedDisk):
+            self.driver = new_driver(
+                replica, kv, clock, limits=limits, metrics=self.metrics, on_fatal=self.fatal.append, **overrides
+            )
         self.disk: SimulatedDisk = self.driver._disk  # type: ignore[assignment]
-        self.streams = LocalStreams(self.driver, limits)
+        self.streams = LocalStreams(self.driver.group, limits)
         self.app = GatewayApp(self.streams, limits, clock, Random(1), self.metrics)
+
+    def replace_streams(self, streams: LocalStreams) -> None:
+        """Switch the running node to a differently configured stream service."""
+        self.streams = streams
+        self.driver._ready_loop.start(streams.lifetimes)
 
     @property
     def group(self) -> Any:
         return self.driver.replica.group
 
 
-async def started(kv: StallingKv | None = None, limits: Limits | None = None, begun_ms: int = 5_000) -> World:
-    """A node that serves."""
-    world = World(kv or StallingKv(), limits or Limits(), SimulatedClock(begun_ms))
-    await world.driver.start()
+async def started(
+    kv: StallingKv | None = None, limits: Limits | None = None, begun_ms: int = 5_000, **overrides: Any
+) -> World:
+    """Return a serving node; ``overrides`` are arguments of its driver."""
+    world = World(kv or StallingKv(), limits or Limits(), SimulatedClock(begun_ms), **overrides)
+    await world.driver.start(world.streams.lifetimes)
     return world
 
 
 def background_tasks(world: World) -> Jobs:
     """Return the node's background task runner, without feature tasks."""
-    return Jobs(world.driver, world.streams, world.clock, world.metrics, end_live_reads=world.app.live.end)
+    return Jobs(
+        world.driver.group, world.streams, end_live_reads=world.app.live.end, tasks=[world.driver.run_maintenance]
+    )
 
 
 def subscribing(world: World) -> Subscribing:
     """What its subscriptions take; no webhook may be told."""
     given = Webhooks(()), world.limits, world.clock, Random(1), world.metrics
-    return Subscribing(world.driver, world.streams, *given)
+    return Subscribing(world.driver.group, world.streams, *given)
 
 
 async def settle() -> None:

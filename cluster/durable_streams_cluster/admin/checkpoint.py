@@ -79,7 +79,7 @@ class Copies:
         self._busy = True
         making: asyncio.Future[CopyReply.Made] | None = None
         try:
-            await self._driver.barrier()
+            await self._driver.group.read_barrier()
             making = asyncio.ensure_future(self._make())
             made = await asyncio.shield(making)
             await _soon(send(CopyReply(made=made)))
@@ -124,7 +124,7 @@ class Copies:
     def _copy(self) -> AppliedState:
         """Make it; how far it has come. While nothing is written: it would be in the one and not in the other."""
         self._kv.copy(self._place)
-        return self._driver.replica.group.store.committed.applied
+        return self._driver.group.view.applied
 
     async def _quietly(self, work: Callable[[], T]) -> T:
         """Run it in the disk's thread while nothing is written. Raises Unavailable."""
@@ -139,7 +139,7 @@ class Copies:
             else:
                 loop.call_soon_threadsafe(done.set_result, result)
 
-        self._driver.quietly(run)
+        self._driver.run_quiesced(run)
         return await done
 
     async def _send(self, path: Path, send: Send) -> None:

@@ -59,21 +59,20 @@ class Reports:
 
     def own(self) -> ReportReply:
         """How this node is; at once."""
-        core = self._driver.replica.group.core
-        status, standing, disk = core.status(), self._standing(), self._driver.space.metrics()
+        status, standing = self._driver.status(), self._standing()
         return ReportReply(
             node=self._stored.node,
             incarnation=self._stored.incarnation,
             version=__version__,
             role=_ROLES[status.role],
-            term=core.term,
+            term=status.term,
             leader=status.leader or "",
-            first_index=core.log.first,
-            last_index=status.last.index,
-            committed_index=status.committed,
-            applied_index=status.applied,
-            disk_free=disk.get("free_bytes", 0),
-            disk_size=disk.get("size_bytes", 0),
+            first_index=status.first_index,
+            last_index=status.last_index,
+            committed_index=status.committed_index,
+            applied_index=status.applied_index,
+            disk_free=status.disk.free_bytes,
+            disk_size=status.disk.size_bytes,
             not_ready=standing.not_ready,
             draining=standing.draining,
             followers=[Follower(node=node, match=each.match) for node, each in status.followers.items()]
@@ -85,7 +84,7 @@ class Reports:
         """Who belongs to the cluster and, unless ``members_only``, how each of them is; in bounded time."""
         async with self._gathering:
             reply = StatusReply(cluster=self._stored.cluster, current=await self._catch_up())
-            members = self._driver.replica.group.core.membership.members
+            members = self._driver.status().membership.members
             if members_only:
                 reply.members.extend(MemberStatus(member=each) for each in members_to_wire(members))
             else:
@@ -99,14 +98,14 @@ class Reports:
 
     def usage(self, after: str) -> UsageReply:
         """What owners of streams keep, as is known here, beginning behind ``after``."""
-        found = self._driver.replica.group.store.committed.accounts(after, OWNERS)
+        found = self._driver.group.view.accounts(after, OWNERS)
         owners = [OwnerUsage(owner=name, streams=each.streams, stored_bytes=each.stored) for name, each in found]
         return UsageReply(owners=owners)
 
     async def _catch_up(self) -> bool:
         try:
             async with asyncio.timeout(CATCH_UP_S):
-                await self._driver.barrier()
+                await self._driver.group.read_barrier()
         except (TimeoutError, ClusterError):
             return False
         return True

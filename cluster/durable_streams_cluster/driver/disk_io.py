@@ -1,8 +1,7 @@
-"""The disk's thread: syncs block, so they run here, one at a time, while the loop goes on.
+"""Blocking storage I/O, kept off the event loop.
 
-When the store is made durable: one sync at a time, and each covers all that was written before it began.
-
-What is done for the store beside turns: looking for faults and at the room on its disk, and giving room back.
+``Disk`` runs the calls on a thread. ``SyncScheduler`` decides when the store is synced, and ``StorageMaintenance`` runs
+health checks and reclaims space.
 """
 
 import asyncio
@@ -12,8 +11,8 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.driver.disk_space import DiskSpace
+from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.storage.kv import Kv, Space
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -114,118 +113,126 @@ class Disk:
             self._loop.call_soon_threadsafe(done, failure)
 
 
-class Syncs:
-    """Of one store."""
+class SyncScheduler:
+    """Group commit for the store: one sync at a time, each covering everything written before it started.
+
+    Attributes:
+        in_flight: A sync is running.
+        blocks_writes: That sync ends with a flush or quiesced work, and nothing may be written until it is done.
+
+    """
 
     def __init__(
         self,
+        *,
         kv: Kv,
         disk: Disk,
-        clock: Clock,
+        clock: NodeClock,
         metrics: Metrics,
-        ended: Callable[[int | None, bool], None],
-        fail: Callable[[BaseException], None],
+        on_synced: Callable[[int | None, bool], None],
+        on_error: Callable[[BaseException], None],
     ) -> None:
-        """``ended`` is called after each sync.
+        """Create a scheduler.
 
-        It is told of the newest batch that is durable by it, if that is news, and whether the store took no write
-        meanwhile.
+        ``on_synced`` is called after each sync with the newest durable Ready number (None if unchanged) and with
+        whether the sync blocked writes.
         """
         self._kv = kv
         self._disk = disk
         self._clock = clock
         self._metrics = metrics
-        self._ended = ended
-        self._fail = fail
-        self.under_way = False
-        self.flushes = False
-        """The one under way ends with new memtables, or other work, and the store takes no write until then."""
-        self._then: Callable[[], None] | None = None
-        """What the next one is to end with."""
-        self._wanted = self._durable = 0
-        """Tickets of the newest batch that must be durable, and of the newest that is."""
+        self._on_synced = on_synced
+        self._on_error = on_error
+        self._loop = asyncio.get_running_loop()
+        self.in_flight = False
+        self.blocks_writes = False
+        self._quiesced_work: Callable[[], None] | None = None
+        self._requested = self._durable = 0
+        """Numbers of the newest Ready that must become durable, and of the newest that is."""
 
-    def want(self, ticket: int) -> None:
-        """The batch of ``ticket``, which is in the store, must be durable, and with it all before."""
-        self._wanted = ticket
+    def request(self, ready_number: int) -> None:
+        """Require the written batch of this Ready, and all earlier ones, to become durable."""
+        self._requested = ready_number
 
-    def begin_if_due(self, soon: Callable[[Callable[[], None]], object] | None = None) -> bool:
-        """Begin one if something waits for it and none is under way; whether it flushes. ``soon``: as of ``begin``."""
-        if self.under_way:
+    def start_if_due(self, *, defer: bool) -> bool:
+        """Start a sync if one is needed and none is in flight. Return whether it includes a flush."""
+        if self.in_flight:
             return False
         flush = self._kv.flush_due()
-        if flush or self._wanted != self._durable:
-            self.begin(flush=flush, soon=soon)
+        if flush or self._requested != self._durable:
+            self.start(flush=flush, defer=defer)
         return flush
 
-    def begin(self, *, flush: bool, soon: Callable[[Callable[[], None]], object] | None = None) -> None:
-        """Begin one, while none is under way; ``flush``: memtables, too.
+    def start(self, *, flush: bool, defer: bool = False) -> None:
+        """Start a sync. None may be in flight.
 
-        ``soon`` lets it begin a moment later: what is sent leaves before the disk wants the interpreter's lock.
+        Args:
+            flush: Also flush the memtables.
+            defer: Wait one loop iteration, so that queued messages leave before the disk thread competes for the GIL.
+
         """
-        then, self._then = self._then, None
-        self.under_way, self.flushes = True, flush or then is not None
-        done = partial(self._done, self._wanted, self._clock.steady_ns())
-        sync = partial(self._disk.sync, done, then_flush=flush, then=then)
-        if soon is None:
-            sync()
+        work, self._quiesced_work = self._quiesced_work, None
+        self.in_flight, self.blocks_writes = True, flush or work is not None
+        done = partial(self._done, self._requested, self._clock.steady_ns())
+        sync = partial(self._disk.sync, done, then_flush=flush, then=work)
+        if defer:
+            self._loop.call_soon(sync)
         else:
-            soon(sync)
+            sync()
 
-    def then(self, work: Callable[[], None]) -> None:
-        """Do this in the disk's thread behind the next sync, while nothing is written. It must not raise."""
-        assert self._then is None, "one at a time"
-        self._then = work
-        if not self.under_way:
-            self.begin(flush=False)
+    def run_quiesced(self, work: Callable[[], None]) -> None:
+        """Run ``work`` on the disk thread after the next sync, with writes paused. ``work`` must not raise."""
+        assert self._quiesced_work is None, "quiesced work is already queued"
+        self._quiesced_work = work
+        if not self.in_flight:
+            self.start(flush=False)
 
-    def _done(self, ticket: int, began_ns: int, failure: BaseException | None) -> None:
+    def _done(self, ready_number: int, started_ns: int, failure: BaseException | None) -> None:
         if failure is not None:
-            self._fail(failure)
+            self._on_error(failure)
             return
-        flushed, self.under_way, self.flushes = self.flushes, False, False
+        blocked_writes, self.in_flight, self.blocks_writes = self.blocks_writes, False, False
         self._metrics.wal_syncs += 1
-        self._metrics.wal_sync_seconds.observe((self._clock.steady_ns() - began_ns) / 1e9)
-        is_news = ticket != self._durable
-        self._durable = ticket
-        self._ended(ticket if is_news else None, flushed)
-        if self._then is not None and not self.under_way:
-            self.begin(flush=False)
+        self._metrics.wal_sync_seconds.observe((self._clock.steady_ns() - started_ns) / 1e9)
+        has_advanced = ready_number != self._durable
+        self._durable = ready_number
+        self._on_synced(ready_number if has_advanced else None, blocked_writes)
+        if self._quiesced_work is not None and not self.in_flight:
+            self.start(flush=False)
 
 
-class Upkeep:
-    """At most one look and one reclaim are under way."""
+class StorageMaintenance:
+    """Runner of health checks and space reclamation, with at most one of each in flight."""
 
-    def __init__(self, kv: Kv, disk: Disk, fail: Callable[[BaseException], None]) -> None:
-        """``fail`` ends the node."""
-        self.space = DiskSpace()
+    def __init__(self, *, kv: Kv, disk: Disk, space: DiskSpace, on_error: Callable[[BaseException], None]) -> None:
         self._kv = kv
         self._disk = disk
-        self._fail = fail
-        self._looking = False
-        self._reclaiming = False
+        self._space = space
+        self._on_error = on_error
+        self._is_checking = False
+        self._is_reclaiming = False
 
-    def look(self) -> None:
-        """Look for faults that no call reported, and at the room on disk."""
-        if not self._looking:
-            self._looking = True
-            self.space.begin_look()
-            self._disk.tend(self._looked)
+    def check_health(self) -> None:
+        """Check for background errors that no call has reported, and measure free space."""
+        if not self._is_checking:
+            self._is_checking = True
+            self._space.begin_look()
+            self._disk.tend(self._on_checked)
 
-    def _looked(self, space: Space | None, failure: BaseException | None) -> None:
-        self._looking = False
+    def _on_checked(self, space: Space | None, failure: BaseException | None) -> None:
+        self._is_checking = False
         if failure is not None:
-            self._fail(failure)
+            self._on_error(failure)
             return
-        self.space.see(space)
+        self._space.see(space)
 
     def reclaim(self) -> None:
-        """Give back room on disk, if that is due."""
-        if not self._reclaiming and self._kv.reclaim_due():
-            self._reclaiming = True
-            self._disk.reclaim(self._reclaimed)
+        """Reclaim disk space if the store has enough garbage."""
+        if not self._is_reclaiming and self._kv.reclaim_due():
+            self._is_reclaiming = True
+            self._disk.reclaim(self._on_reclaimed)
 
-    def _reclaimed(self, failure: BaseException | None) -> None:
-        self._reclaiming = False
+    def _on_reclaimed(self, failure: BaseException | None) -> None:
+        self._is_reclaiming = False
         if failure is not None:
-            self._fail(failure)
+            self._on_error(failure)

@@ -92,6 +92,11 @@ class DiskSpace:
         """Free bytes, as far as is known."""
         return self._seen.free - self._spent if self._seen is not None else 0
 
+    @property
+    def size(self) -> int:
+        """Size of the file system in bytes; 0 if unknown."""
+        return self._seen.size if self._seen is not None else 0
+
     def has(self, coming: int, *, stays: bool = True) -> bool:
         """Whether ``coming`` bytes may come in, those included that were let in before and are not written yet.
 

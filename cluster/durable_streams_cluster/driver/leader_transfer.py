@@ -1,110 +1,113 @@
-"""Letting another node lead: before this one ends, or because somebody asked for it.
-
-A leader whose disk runs full lets another one lead that has plenty of room, before it has to refuse anything.
-"""
+"""Leadership transfer: at shutdown, on an operator's request, or when the leader is low on disk space."""
 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
 
 from durable_streams_cluster.api.future import finish
-from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.driver.admission import NodeReplica
+from durable_streams_cluster.driver.ready_loop import ReadyLoop
+from durable_streams_cluster.driver.removal import Removal
+from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.raft import LeaderChanged, Room
-from durable_streams_cluster.replica.group import Group
+from durable_streams_cluster.replica.effects import ReplicaEvent
 
 log = logging.getLogger(__name__)
 
 ATTEMPTS = 3
 ATTEMPT_S = 1.0
-"""How often it is tried, and for how long each time."""
+LOW_DISK_CHECKS = 3
+"""Consecutive checks below the healthy watermark before a low-disk transfer."""
+COOLDOWN_MS = 60_000
+"""Minimum time between two low-disk transfers from this node."""
 
 
-class HandOver:
-    """Of one group."""
+class LeaderTransfer:
+    """Runner of leadership transfers, with retries. Reads and writes continue during a transfer."""
 
-    def __init__(self, group: Group, go_on: Callable[[], None], may_go_on: Callable[[], bool]) -> None:
-        """``go_on`` lets the group take a turn; ``may_go_on``: whether this node has not failed."""
-        self._group = group
-        self._go_on = go_on
-        self._may_go_on = may_go_on
-        self._done: asyncio.Future[None] | None = None
+    def __init__(self, replica: NodeReplica, ready_loop: ReadyLoop, removal: Removal) -> None:
+        self._replica = replica
+        self._ready_loop = ready_loop
+        self._removal = removal
+        self._attempt: asyncio.Future[None] | None = None
+        ready_loop.subscribe(self._on_event)
 
-    async def run(self, to: NodeId | None = None) -> bool:
-        """Let ``to`` lead, or the voter that has most; reads and writes go on. In bounded time.
+    async def run(self, to: NodeId | None) -> bool:
+        """Transfer leadership to ``to``, or to the best voter, within ``ATTEMPTS * ATTEMPT_S`` seconds.
 
         Returns:
-            Whether this node does not lead any more.
+            Whether this node is no longer the leader.
 
         """
+        replica = self._replica
         for _ in range(ATTEMPTS):
-            if not self._group.leads or not self._may_go_on():
-                return not self._group.leads
-            target = to or self._group.successor()
-            if target is None or not self._group.transfer_to(target):
+            if not replica.group.leads or self._ready_loop.failure is not None or self._removal.is_removed:
+                break
+            transferee = to or replica.group.successor()
+            if transferee is None or not replica.group.transfer_to(transferee):
                 return False
-            log.info("group %d: handing over to %s", self._group.id, target)
-            self._done = asyncio.get_running_loop().create_future()
-            self._go_on()
+            log.info("handing over to %s", transferee)
+            self._attempt = asyncio.get_running_loop().create_future()
+            self._ready_loop.schedule_step()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._done, ATTEMPT_S)
-        return not self._group.leads
+                await asyncio.wait_for(self._attempt, ATTEMPT_S)
+        return not replica.group.leads
 
-    def watch(self, event: object) -> None:
-        """Something happened."""
-        if isinstance(event, LeaderChanged) and event.leader not in (None, self._group.place.node):
-            self.another_leads()
+    def end_attempt(self) -> None:
+        """Stop waiting for the current attempt: another node is the leader, or the transferee is unreachable."""
+        if self._attempt is not None:
+            finish(self._attempt)
 
-    def another_leads(self) -> None:
-        """Or the one that was to lead cannot be reached: there is nothing to wait for."""
-        if self._done is not None:
-            finish(self._done)
-
-
-LOOKS = 3
-"""So many times in a row, a second apart, there is not plenty: others on the same disk know it by then, too. Once is
-enough when it refuses already: who has plenty then has another disk."""
-PAUSE_MS = 60_000
-"""Between two times that this node makes way. And who made way has plenty only with an eighth of the reserve more."""
+    def _on_event(self, event: ReplicaEvent) -> None:
+        if isinstance(event, LeaderChanged) and event.leader not in (None, self._replica.group.identity.node):
+            self.end_attempt()
 
 
-class MakingWay:
-    """Of one group."""
+class DiskPressureMonitor:
+    """Reporter of disk pressure, which also moves leadership away from a node that is low on space.
 
-    def __init__(self, group: Group, hand_over: HandOver, clock: Clock) -> None:
-        self._group = group
-        self._hand_over = hand_over
+    The leader starts a transfer after ``LOW_DISK_CHECKS`` consecutive checks below the healthy watermark. The delay
+    gives members on the same disk time to report low space too. One check is enough if the leader already rejects
+    writes, because a member that is still healthy then has a different disk. If no voter is healthy, the leader stays.
+    """
+
+    def __init__(self, replica: NodeReplica, transfer: LeaderTransfer, clock: NodeClock) -> None:
+        self._replica = replica
+        self._transfer = transfer
         self._clock = clock
-        self._looks = 0
+        self._low_checks = 0
         self._not_before_ms = 0
-        self._under_way: asyncio.Task[bool] | None = None
-        self._lacking = self._full = False
+        self._task: asyncio.Task[bool] | None = None
+        self._quorum_lacked_space = self._was_full = False
 
-    def look(self) -> None:
-        """Once a second: make way if that is better, and say what the others have."""
-        lacking = self._group.core.lacks_room
-        if lacking != self._lacking:
-            self._lacking = lacking
-            if lacking:
+    def check(self) -> None:
+        """Log changes in disk pressure and start a transfer if one is due. Call this once per second."""
+        self._log_changes()
+        pressure = self._replica.group.core.room
+        self._low_checks = self._low_checks + 1 if self._replica.group.leads and pressure is not Room.PLENTY else 0
+        required = LOW_DISK_CHECKS if pressure < Room.LOW else 1
+        if self._low_checks < required or self._clock.steady_ms() < self._not_before_ms:
+            return
+        transferee = self._replica.group.successor(Room.PLENTY)
+        if transferee is None:
+            return
+        self._not_before_ms = self._clock.steady_ms() + COOLDOWN_MS
+        log.warning("the disk of this node runs full, and %s has room: it is to lead", transferee)
+        self._task = asyncio.create_task(self._transfer.run(transferee), name="low-disk transfer")
+
+    def _log_changes(self) -> None:
+        core = self._replica.group.core
+        if core.lacks_room != self._quorum_lacked_space:
+            self._quorum_lacked_space = core.lacks_room
+            if core.lacks_room:
                 log.warning("the disks of too many other members are almost full: appends and new streams get 507")
             else:
                 log.info("enough members have room again: appends are taken")
-        full = not self._group.leads and self._group.core.room is Room.NONE
-        if full != self._full:
-            self._full = full
-            if full:
+        is_full = not self._replica.group.leads and core.room is Room.NONE
+        if is_full != self._was_full:
+            self._was_full = is_full
+            if is_full:
                 log.warning("the disk is full: entries of the leader are not taken; what is here is shown")
             else:
                 log.info("there is room: entries of the leader are taken")
-        scarce = self._group.leads and self._group.core.room is not Room.PLENTY
-        self._looks = self._looks + 1 if scarce else 0
-        enough = LOOKS if self._group.core.room < Room.LOW else 1
-        if self._looks < enough or self._clock.steady_ms() < self._not_before_ms:
-            return
-        to = self._group.successor(Room.PLENTY)
-        if to is None:
-            return
-        self._not_before_ms = self._clock.steady_ms() + PAUSE_MS
-        log.warning("the disk of this node runs full, and %s has room: it is to lead", to)
-        self._under_way = asyncio.get_running_loop().create_task(self._hand_over.run(to), name="making way")

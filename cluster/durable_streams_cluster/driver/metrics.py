@@ -8,6 +8,7 @@ from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.ids import Index
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.raft import LeaderChanged, Role, Room
+from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.replica.state_hash import Differs
 from durable_streams_cluster.storage.kv import Kv
@@ -40,20 +41,20 @@ class DriverCollector:
         self._events: Counter[str] = Counter()
         self._oldest: tuple[Index, int | None] = (Index(0), None)
         """Cached index and wall time of the oldest log entry."""
-        driver.watchers.append(self._count_event)
+        driver.subscribe(self._count_event)
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metric families."""
         driver = self._driver
         group = driver.replica.group
         core = group.core
-        identity = {(self._cluster, str(group.place.node)): 1}
+        identity = {(self._cluster, str(group.identity.node)): 1}
         yield gauge("cluster_info", "Cluster ID and node name; always 1.", identity, "cluster", "node")
         yield from write_path_gauges(
             inflight_bytes=driver.admission.inflight_bytes,
             proposals_pending=driver.admission.waiting,
-            clock_untrusted=driver.wall.doubted
-            or (group.leads and core.clocks.is_doubted(core.membership.voters, *driver.now())),
+            clock_untrusted=driver.clock.wall.doubted
+            or (group.leads and core.clocks.is_doubted(core.membership.voters, *driver.clock.now())),
             follower_disk_full=not group.leads and core.room is Room.NONE,
         )
         yield from self._storage()
@@ -73,7 +74,7 @@ class DriverCollector:
         core, log = group.core, group.core.log
         yield gauge("raft_is_leader", "1 while this node is the leader.", core.role is Role.LEADER)
         yield gauge("raft_has_leader", "1 while this node knows a leader.", core.leader is not None)
-        yield gauge("raft_is_voter", "1 while this node is a voter.", group.place.node in core.membership.voters)
+        yield gauge("raft_is_voter", "1 while this node is a voter.", group.identity.node in core.membership.voters)
         yield gauge("raft_voters", "Number of voters.", len(core.membership.voters))
         yield gauge("raft_term", "Current Raft term.", core.term)
         yield gauge("raft_committed_index", "Highest log index that this node knows to be committed.", log.committed)
@@ -106,7 +107,7 @@ class DriverCollector:
             self._oldest = (first, entry.wall_ms if entry is not None else None)
         return self._oldest[1]
 
-    def _count_event(self, event: object) -> None:
+    def _count_event(self, event: ReplicaEvent) -> None:
         match event:
             case LeaderChanged():
                 self._events["leader_changes"] += 1

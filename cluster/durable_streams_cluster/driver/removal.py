@@ -1,94 +1,86 @@
-"""What a node does that was removed from its cluster (``admin remove``, or replaced under its name): it steps aside.
+"""Behavior of a node that was removed from its cluster, or replaced under its name.
 
-It is told of no leader any more, and can do nothing for anybody. So whoever asks it for something is sent elsewhere at
-once, and its end waits for nobody. Its process goes on and its data is kept: to end the one and to empty the other is
-for whoever runs it.
+A removed node hears from no leader, so it rejects every request at once and its shutdown waits for nothing. The process
+keeps running and the data is kept; stopping the one and wiping the other is left to the operator.
 
-That is final: a removal that is committed is not taken back, and no directory comes back (``raft.membership``). It is
-known from the node's own log, where the removal is applied, or from a peer, which says so only of one that it applied.
+Removal is final: a committed removal is never reverted, and an instance ID never returns (``raft.membership``). The
+node learns of it by applying the change, or from a peer that has applied it.
 """
 
 import logging
-from collections.abc import Callable
 
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.driver.admission import Admission
+from durable_streams_cluster.driver.admission import Admission, NodeReplica
+from durable_streams_cluster.driver.ready_loop import ReadyLoop
 from durable_streams_cluster.replica.conf_change import MembershipApplied
-from durable_streams_cluster.replica.group import Group
+from durable_streams_cluster.replica.effects import ReplicaEvent
 
 log = logging.getLogger(__name__)
 
-STEPS_ASIDE = "this node was removed from its cluster, and stores and shows nothing more: ask another one"
-"""What clients are told; certainly nothing was stored."""
-_EVER_MS = 1 << 63
-"""Everybody has waited since before."""
+REMOVED = "this node was removed from its cluster, and stores and shows nothing more: ask another one"
+"""The error for clients. Nothing was stored."""
+_END_OF_TIME_MS = 1 << 63
 
 
 class Removal:
-    """Of one group's replica here."""
+    """Tracker of whether this node was removed.
 
-    def __init__(self, group: Group, admission: Admission, go_on: Callable[[], None]) -> None:
-        """``admission`` answers those who wait; ``go_on`` lets the group take a turn."""
-        self._group = group
+    Attributes:
+        is_removed: Whether this node knows that it was removed.
+        notice: What happened and what the operator should do; empty unless ``is_removed``.
+
+    """
+
+    def __init__(self, *, replica: NodeReplica, ready_loop: ReadyLoop, admission: Admission, data_dir: str) -> None:
+        self.is_removed = False
+        self.notice = ""
+        self._replica = replica
+        self._ready_loop = ready_loop
         self._admission = admission
-        self._go_on = go_on
-        self._said_by = ""
-        self._ending = False
-        self.data_dir = "its data directory"
-        """Where that is."""
+        self._data_dir = data_dir
+        self._is_shutting_down = False
+        ready_loop.subscribe(self._on_event)
 
-    @property
-    def known(self) -> bool:
-        """Whether this node was removed, and knows it."""
-        return bool(self._said_by)
+    def raise_if_removed(self) -> None:
+        """Raise ``Unavailable`` if this node was removed."""
+        if self.is_removed:
+            raise Unavailable(REMOVED)
 
-    @property
-    def text(self) -> str:
-        """For whoever runs the node: what happened and what to do. Empty as long as nothing is known of it."""
-        if not self.known:
-            return ""
-        return (
-            f"removed from the cluster, as {self._said_by} says; its data is kept. Next step: stop this node; to let "
-            f"it join again, empty {self.data_dir} and start it with --join"
-        )
+    def check_log(self) -> None:
+        """Detect, at startup, a removal that an earlier run applied."""
+        self._check(self._replica.group.core.applied_membership.removed)
 
-    def refuse(self) -> None:
-        """Raise Unavailable if this node was removed."""
-        if self.known:
-            raise Unavailable(STEPS_ASIDE)
-
-    def look(self) -> None:
-        """See at the start whether the removal was applied before."""
-        self._read(self._group.core.applied_membership.removed)
-
-    def watch(self, event: object) -> None:
-        """Something happened."""
-        if isinstance(event, MembershipApplied):
-            self._read(event.membership.removed)
-
-    def told(self, by: str) -> None:
-        """It is so, as ``by`` says: a peer, or this node's own log. Told again, nothing more is done."""
-        if self.known:
+    def mark_removed(self, source: str) -> None:
+        """Record the removal, as reported by ``source``. Later calls have no effect."""
+        if self.is_removed:
             return
-        self._said_by = by
-        log.warning("this node was %s", self.text)
-        self._let_go()
+        self.is_removed = True
+        self.notice = (
+            f"removed from the cluster, as {source} says; its data is kept. Next step: stop this node; to let "
+            f"it join again, empty {self._data_dir} and start it with --join"
+        )
+        log.warning("this node was %s", self.notice)
+        self._abandon_requests()
 
-    def end(self) -> None:
-        """The node is about to end: what nobody will ever tell it, it waits for no longer."""
-        self._ending = True
-        self._let_go()
+    def begin_shutdown(self) -> None:
+        """Stop waiting for outcomes that a removed node will never learn."""
+        self._is_shutting_down = True
+        if self.is_removed:
+            self._abandon_requests()
 
-    def _read(self, removed: tuple[int, ...]) -> None:
-        if self._group.place.directory in removed:
-            self.told("its own log")
+    def _on_event(self, event: ReplicaEvent) -> None:
+        if isinstance(event, MembershipApplied):
+            self._check(event.membership.removed)
 
-    def _let_go(self) -> None:
-        """Answer the reads that wait, and the writes that no leader was given.
+    def _check(self, removed: tuple[int, ...]) -> None:
+        if self._replica.group.identity.instance_id in removed:
+            self.mark_removed("its own log")
 
-        The others may be in a log: they are answered when their time is up, or at the end, as not known. Until then an
-        answer may be on its way that the leader sent before.
+    def _abandon_requests(self) -> None:
+        """Fail the waiting reads, and the writes that were never sent to a leader.
+
+        Other writes may be in a log, and the leader's response may still arrive. They fail with an unknown outcome when
+        they time out or the node shuts down.
         """
-        if self.known:
-            self._admission.give_up(*self._group.give_up(_EVER_MS, given=self._ending), STEPS_ASIDE)
-            self._go_on()
+        self._admission.abandon(self._replica.group.give_up(_END_OF_TIME_MS, given=self._is_shutting_down), REMOVED)
+        self._ready_loop.schedule_step()

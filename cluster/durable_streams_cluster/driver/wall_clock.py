@@ -2,6 +2,9 @@
 
 import logging
 
+from durable_streams_cluster.common.clock import Clock
+from durable_streams_cluster.replica.cluster_time import Now
+
 JUMP_MS = 5_000
 """A wall clock that gained more than this on the steady clock did not run: it was set."""
 PATIENCE_MS = 600_000
@@ -59,3 +62,18 @@ class WallClock:
         if self._behind_since_ms is None:
             self._behind_since_ms = steady_ms
         return steady_ms - self._behind_since_ms >= PATIENCE_MS
+
+
+class NodeClock:
+    """The node's monotonic clock, paired with its wall clock as filtered by ``WallClock``."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self.steady_ms = clock.steady_ms
+        self.steady_ns = clock.steady_ns
+        self.wall = WallClock(clock.steady_ms(), clock.wall_ms())
+
+    def now(self) -> Now:
+        """Read both clocks."""
+        steady_ms = self.steady_ms()
+        return Now(steady_ms, self.wall.believe(steady_ms, self._clock.wall_ms()))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from durable_streams_cluster.api.future import Answer, Told
 from durable_streams_cluster.common.ids import Index
-from durable_streams_cluster.replica.group import Group
+from durable_streams_cluster.driver.admission import NodeReplica
 from durable_streams_cluster.streams.commands import Command
 
 if TYPE_CHECKING:
@@ -35,37 +35,37 @@ class _Write:
         return step is not None
 
 
-class Steps:
-    """Of one group."""
+class WriteTracer:
+    """Recorder of the spans of traced writes."""
 
-    def __init__(self, group: Group, traces: "Traces") -> None:
-        self._group = group
+    def __init__(self, replica: NodeReplica, traces: "Traces") -> None:
+        self._replica = replica
         self._traces = traces
         self._proposed: list[_Write] = []
         """In no entry yet."""
         self._given: list[_Write] = []
 
-    def begin(self, command: Command, answer: Answer) -> None:
+    def trace(self, command: Command, answer: Answer) -> None:
         """Follow a write from now on, if whoever asks for it keeps a trace."""
-        attributes = {"durable_streams.path": command.path, "durable_streams.node": self._group.place.node}
+        attributes = {"durable_streams.path": command.path, "durable_streams.node": self._replica.group.identity.node}
         span = self._traces.operation(type(command).__name__.lower(), attributes)
         if span is not None:
             write = _Write(span, {"propose": self._traces.step("propose", span)})
             self._proposed.append(write)
             answer.then(partial(self._told, write))
 
-    def look(self) -> None:
+    def after_step(self) -> None:
         """A turn was taken."""
         if self._proposed:
             proposed, self._proposed = self._proposed, []
-            if self._group.waits:  # Some of them; others are answered already.
+            if self._replica.group.waits:  # Some of them; others are answered already.
                 self._proposed = [write for write in proposed if write.steps]
             else:
                 for write in proposed:
                     self._give(write)
         if not self._given:
             return
-        log = self._group.core.log
+        log = self._replica.group.core.log
         for write in self._given:
             if write.index and write.index <= log.committed and write.end("replicate"):
                 write.steps["apply"] = self._traces.step("apply", write.span)
@@ -77,8 +77,8 @@ class Steps:
         if not write.end("propose"):
             return  # It was given up.
         write.steps["replicate"] = self._traces.step("replicate", write.span)
-        if self._group.leads:
-            write.index = self._group.core.log.last
+        if self._replica.group.leads:
+            write.index = self._replica.group.core.log.last
             write.steps["sync"] = self._traces.step("sync", write.span)
         self._given.append(write)
 

@@ -15,7 +15,7 @@ from durable_streams_cluster.api.interface import Controls, Streams
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.gateway.remote import RemoteStreams
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_cluster.http_api.extensions import HttpExtension
@@ -54,7 +54,7 @@ class Context(Generic[C, S]):
 class NodeContext(Context[Config, LocalStreams]):
     """Dependencies of a feature on a node that has joined its cluster."""
 
-    driver: Driver
+    group: GroupHandle
 
 
 @dataclass(frozen=True, kw_only=True)

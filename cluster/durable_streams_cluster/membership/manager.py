@@ -129,10 +129,9 @@ class Belonging:
         assert self._birth is not None
         stored = self._stored
         self._driver, self._report = driver, report
-        driver.transport = self.peers
-        driver.watchers.append(self._watch)
+        driver.subscribe(self._watch)
         self._named = _addresses(self._membership)
-        begun, level = driver.replica.group.begun, driver.replica.group.place.level
+        begun, level = driver.startup_state, driver.identity.max_feature_level
         place = stored.cluster, stored.node, stored.incarnation, self._address
         identity = Identity(*place, begun, self.clients, level)
         # Where they were last heard of: a membership may not say so, if there was no leader when they moved. And one
@@ -170,11 +169,11 @@ class Belonging:
     def _membership(self) -> Membership:
         if self._driver is None:
             return self._stored.first_membership
-        return self._driver.replica.group.core.membership
+        return self._driver.status().membership
 
     @property
     def _removed(self) -> tuple[int, ...]:
-        return self._driver.replica.group.core.applied_membership.removed if self._driver is not None else ()
+        return self._driver.status().removed_instances if self._driver is not None else ()
 
     def _objection(self, peer: Identity) -> Refused | None:
         """Why a peer is not to be spoken with (``greeting.Accept``).
@@ -188,10 +187,9 @@ class Belonging:
             return Refused(Reason.REMOVED, f"{peer.node} was removed from the cluster, with its data directory")
         if self._driver is None or peer.begun is None:
             return None
-        group = self._driver.replica.group
-        forgotten = group.core.lives.objection(peer.node, peer.incarnation, peer.begun)
-        if forgotten is None:
-            group.levels.heard(peer.node, peer.level)
+        forgotten = self._driver.check_peer(
+            peer.node, instance_id=peer.incarnation, startup_state=peer.begun, feature_level=peer.level
+        )
         return Refused(Reason.IMAGE, forgotten) if forgotten is not None else None
 
     def _told_old(self, peer: NodeId, why: str) -> None:
@@ -206,7 +204,7 @@ class Belonging:
     def _told_removed(self, peer: NodeId) -> None:
         """A member has applied the removal of this directory; this node's own log need not have come so far."""
         if self._driver is not None:
-            self._driver.removal.told(peer)
+            self._driver.mark_removed(peer)
 
     def _moved(self, node: NodeId, address: str) -> None:
         """A peer listens elsewhere than is known: the leader tells the others."""
@@ -237,14 +235,14 @@ class Belonging:
     def _tell_moved(self) -> None:
         """Let the membership say where members are, this one among them, if it leads."""
         driver = self._driver
-        if driver is None or not driver.replica.group.leads:
+        if driver is None or not driver.status().is_leader:
             return
         places = {node: str(place) for node, place in self.peers.places.items()}
         for node, address in {**self._heard, **places, self._stored.node: self._address}.items():
             known = self._membership.member(node)
             if known is not None and known.address != address:
                 log.info("%s listens at %s now", node, address)
-                driver.change(Readdress(node, address), lambda _: None)
+                driver.change_membership(Readdress(node, address), lambda _: None)
 
     def _note(self) -> None:
         """Keep on disk whom to ask if the store is damaged; a moment later, and one after the other."""
@@ -295,15 +293,15 @@ class Belonging:
         if cluster not in ("", own):
             other = f"this is cluster {own}, and not {cluster}. A node of that one joins on an empty --data-dir"
             return ChangeReply(result=ChangeReply.REFUSED, text=other)
-        group = self._driver.replica.group
-        if group.leads and wish == Remove(self._stored.node):
+        if self._driver.status().is_leader and wish == Remove(self._stored.node):
             # Who has heard that this node was removed hears no more of it: it would not learn that that is committed.
-            await self._driver.hand_over.run()
-        if group.leads:
+            await self._driver.transfer_leadership()
+        status = self._driver.status()
+        if status.is_leader:
             return await self._change_here(self._driver, wish)
-        leader = group.core.membership.member(group.core.leader) if group.core.leader is not None else None
+        leader = status.membership.member(status.leader) if status.leader is not None else None
         if leader is None or handed_on:
-            nobody = self._driver.removal.text or "no leader is known here: ask again in a moment"
+            nobody = status.removal_notice or "no leader is known here: ask again in a moment"
             return self._reply(ChangeReply.NO_LEADER, nobody)
         try:
             return await self.contacts.change(leader.address, wish, own, handed_on=True)
@@ -315,7 +313,7 @@ class Belonging:
             return await self._transfer_here(driver, wish)
         told: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         try:
-            driver.change(wish, told.set_result)
+            driver.change_membership(wish, told.set_result)
             async with asyncio.timeout(CHANGE_S):
                 result = await asyncio.shield(told)
         except TimeoutError:
@@ -325,7 +323,7 @@ class Belonging:
     async def _transfer_here(self, driver: Driver, to: Transfer) -> ChangeReply:
         if to == str(self._stored.node):
             return self._reply(ChangeReply.DONE, f"{to} leads already")
-        if await driver.hand_over.run(NodeId(to) if to else None):
+        if await driver.transfer_leadership(NodeId(to) if to else None):
             return self._reply(ChangeReply.DONE, "")
         nobody = f"{to} does not take over" if to else "nobody takes over"
         why = "it has to be a voter that answers and has caught up. Next step: see how far each is behind"

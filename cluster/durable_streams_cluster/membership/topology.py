@@ -33,15 +33,15 @@ class Whereabouts:
         self._stored, self._own, self._driver, self._others = stored, own, driver, others
         self._waiting: set[asyncio.Future[None]] = set()
         self._ended = False
-        driver.watchers.append(self._watch)
+        driver.subscribe(self._watch)
 
     def now(self) -> pb.NodesReply:
         """See streams.proto."""
-        core = self._driver.replica.group.core
+        status = self._driver.status()
         known = {**self._others(), self._stored.node: self._own}
-        nodes = [pb.Node(name=node, target=known[node]) for node in core.membership.nodes if node in known]
+        nodes = [pb.Node(name=node, target=known[node]) for node in status.membership.nodes if node in known]
         return pb.NodesReply(
-            cluster=self._stored.cluster, node=self._stored.node, nodes=nodes, leader=core.leader or ""
+            cluster=self._stored.cluster, node=self._stored.node, nodes=nodes, leader=status.leader or ""
         )
 
     async def follow(self, send: Callable[[pb.NodesReply], Awaitable[None]]) -> None:

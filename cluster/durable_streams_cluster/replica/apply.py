@@ -1,13 +1,13 @@
 """Committed entries become state, outcomes and wakes; the same on every replica."""
 
 from collections.abc import Iterator
-from typing import cast
+from typing import Generic, cast
 
 from durable_streams_cluster.raft import Entry, EntryKind
 from durable_streams_cluster.raft.membership import decode
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.feature_level import LevelApplied, Levels
-from durable_streams_cluster.replica.proposals import Own, Proposals
+from durable_streams_cluster.replica.proposals import Own, Proposals, W
 from durable_streams_cluster.replica.sessions import Sessions
 from durable_streams_cluster.replica.state_hash import Did, Hashes
 from durable_streams_cluster.storage.codecs import Session, decode_proposals
@@ -19,10 +19,10 @@ AT_ONCE = 10_000
 """Keys that are written or deleted in one turn, about: some 50 ms. An entry of 30 KiB can delete 60,000."""
 
 
-class Applier:
+class Applier(Generic[W]):
     """Of one group."""
 
-    def __init__(self, store: StreamStore, own: Proposals, levels: Levels) -> None:
+    def __init__(self, store: StreamStore, own: Proposals[W], levels: Levels) -> None:
         """``own`` are the writes that wait here for their outcome."""
         self._store = store
         self._levels = levels
@@ -35,7 +35,7 @@ class Applier:
         self.sessions = Sessions(sessions)
         self.hashes = Hashes()
 
-    def apply(self, effects: Effects, entries: tuple[Entry, ...]) -> int:
+    def apply(self, effects: Effects[W], entries: tuple[Entry, ...]) -> int:
         """Apply in order, one at least, until much is to be written; and stage how far that came.
 
         Returns:
@@ -66,7 +66,7 @@ class Applier:
         self._store.finish(effects.batch, newest.index, newest.term, newest.cluster_ms, sessions, level)
         return done
 
-    def _commands(self, effects: Effects, entry: Entry) -> None:
+    def _commands(self, effects: Effects[W], entry: Entry) -> None:
         stamp = Stamp(entry.cluster_ms, entry.wall_ms)
         did: list[Did] = []
         for run in self._runs(entry):
@@ -85,10 +85,10 @@ class Applier:
             ]
         self.hashes.applied(did)
 
-    def _runs(self, entry: Entry) -> Iterator[list[tuple[Command, Own | None]]]:
+    def _runs(self, entry: Entry) -> Iterator[list[tuple[Command, Own[W] | None]]]:
         """The commands of an entry, and who waits here for their outcome: appends to one path in a row together."""
         here, sessions, index = self._own.incarnation, self.sessions, entry.index
-        run: list[tuple[Command, Own | None]] = []
+        run: list[tuple[Command, Own[W] | None]] = []
         path = None
         for proposal in decode_proposals(entry.data):
             incarnation, sequence = proposal.origin.incarnation, proposal.origin.sequence

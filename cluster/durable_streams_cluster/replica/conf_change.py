@@ -6,6 +6,8 @@ cannot be done at once because another change is under way waits.
 """
 
 from collections import deque
+from collections.abc import Callable
+from typing import TypeAlias
 
 import msgspec
 
@@ -70,10 +72,14 @@ class MembershipApplied(msgspec.Struct, frozen=True):
         return f"committed: members are {', '.join(self.membership.nodes)}"
 
 
+ResultCallback: TypeAlias = Callable[[Result], None]
+"""The token of a configuration change. The replica only returns it; the caller invokes it."""
+
+
 class Answered(msgspec.Struct, frozen=True):
     """What became of a wish."""
 
-    token: object
+    token: ResultCallback
     result: Result
 
 
@@ -82,8 +88,8 @@ class Members:
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
-        self._asked: deque[tuple[Wish, object]] = deque()
-        self._proposed: tuple[EntryId, object] | None = None
+        self._asked: deque[tuple[Wish, ResultCallback]] = deque()
+        self._proposed: tuple[EntryId, ResultCallback | None] | None = None
         """What is under way, and for whom; that of a step on the way to a wish is for nobody."""
         self._ends: deque[Index] = deque(maxlen=LAG_TICKS)
         """Where the log ended, tick by tick."""
@@ -97,7 +103,7 @@ class Members:
         """For how long this node has led."""
         self.answered: list[Answered] = []
 
-    def ask(self, wish: Wish, token: object) -> None:
+    def ask(self, wish: Wish, token: ResultCallback) -> None:
         """Queue a wish; ``answered`` gets its token."""
         if self._core.role is not Role.LEADER:
             self.answered.append(Answered(token, Objection.NOT_LEADER))
@@ -164,7 +170,7 @@ class Members:
 
     # --------------------------------------------------------------------------------------------------- one wish
 
-    def _try(self, wish: Wish, token: object, cluster_ms: int, now: Now) -> None:
+    def _try(self, wish: Wish, token: ResultCallback, cluster_ms: int, now: Now) -> None:
         step, last = self._next_step(wish)
         objection = self._propose(step, token if last else None, cluster_ms, now)
         if objection is Objection.QUORUM and self._unheard_ticks < PATIENCE_TICKS:
@@ -187,7 +193,7 @@ class Members:
             return Remove(known.node), False
         return AddLearner(wish.member), True
 
-    def _propose(self, change: Change, token: object, cluster_ms: int, now: Now) -> Objection | None:
+    def _propose(self, change: Change, token: ResultCallback | None, cluster_ms: int, now: Now) -> Objection | None:
         made = changed(self._core.membership, change)
         if isinstance(made, Objection):
             return made

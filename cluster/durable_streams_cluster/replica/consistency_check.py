@@ -4,6 +4,7 @@ from durable_streams_cluster.common.ids import GroupId, NodeId
 from durable_streams_cluster.raft import RaftCore, Role
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.messages import Addressed, StateHash
+from durable_streams_cluster.replica.proposals import W
 from durable_streams_cluster.replica.state_hash import ENCODING, Hashes
 
 
@@ -21,7 +22,7 @@ class Comparing:
         if message.build == self._build:
             hashes.heard(sender, message.hashed)
 
-    def look(self, hashes: Hashes, effects: Effects) -> None:
+    def look(self, hashes: Hashes, effects: Effects[W]) -> None:
         """See to what is new, and tell others; raises ``CorruptData`` when a majority is against this node."""
         if not hashes.has_news:
             return

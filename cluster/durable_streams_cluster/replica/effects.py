@@ -1,5 +1,7 @@
 """What one turn asks for, as data."""
 
+from typing import Generic, TypeAlias
+
 import msgspec
 
 from durable_streams_cluster.common.ids import NodeId
@@ -7,6 +9,8 @@ from durable_streams_cluster.raft import Event
 from durable_streams_cluster.replica.conf_change import Answered, MembershipApplied
 from durable_streams_cluster.replica.feature_level import LevelApplied
 from durable_streams_cluster.replica.messages import Addressed, Reason
+from durable_streams_cluster.replica.proposals import W
+from durable_streams_cluster.replica.read_barrier import R
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.replica.state_hash import Differs
 from durable_streams_cluster.storage.kv import WriteBatch
@@ -22,7 +26,25 @@ class Asked(msgspec.Struct, frozen=True):
     seen: tuple[str, ...]
 
 
-class Effects(msgspec.Struct):
+ReplicaEvent: TypeAlias = Event | LevelApplied | MembershipApplied | SnapshotSent | SnapshotInstalled | Differs
+
+
+class Abandoned(msgspec.Struct, Generic[W, R], kw_only=True):
+    """Tokens of requests that the replica no longer tracks.
+
+    Attributes:
+        withdrawn: Writes that certainly reached no log.
+        unknown: Writes that may still be applied.
+        reads: Read barriers.
+
+    """
+
+    withdrawn: list[W]
+    unknown: list[W]
+    reads: list[R]
+
+
+class Effects(msgspec.Struct, Generic[W]):
     """See the package's docstring for the order in which they are carried out."""
 
     batch: WriteBatch
@@ -31,11 +53,11 @@ class Effects(msgspec.Struct):
     must_sync: bool = False
     outbox: list[Addressed] = []
     """To be sent, in this order, at any time: nothing here tells of what is not durable."""
-    completions: list[tuple[object, Outcome]] = []
+    completions: list[tuple[W, Outcome]] = []
     """Token of ``propose``, and the replicated answer."""
-    refusals: list[tuple[object, Reason]] = []
+    refusals: list[tuple[W, Reason]] = []
     """Token of ``propose``, and why the leader did not take it: it is certainly not stored."""
-    unknown: list[object] = []
+    unknown: list[W] = []
     """Token of ``propose``: it was applied, and a snapshot came instead of its outcome."""
     changes: list[Answered] = []
     """What became of changes of the membership that were asked for."""
@@ -45,7 +67,7 @@ class Effects(msgspec.Struct):
     """Paths whose watchers look again."""
     all_moved: bool = False
     """Every stream may have moved: all watchers look again."""
-    events: list[Event | LevelApplied | MembershipApplied | SnapshotSent | SnapshotInstalled | Differs] = []
+    events: list[ReplicaEvent] = []
     held_ms: int = 0
     """If not 0: writes wait for those under way, so long at most; then a turn is due, though nothing happened."""
     more: bool = False

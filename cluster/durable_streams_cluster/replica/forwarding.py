@@ -8,14 +8,15 @@ behind it does, and the refusal is lost on its way. The first comes again, too l
 """
 
 from collections.abc import Callable
+from typing import Generic
 
 import msgspec
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import KIB, MAX_ENTRY_BYTES
 from durable_streams_cluster.replica.messages import AskRead, Forward, PeerMessage, ReadAnswer, Reason, Refused
-from durable_streams_cluster.replica.proposals import Proposals
-from durable_streams_cluster.replica.read_barrier import Barriers
+from durable_streams_cluster.replica.proposals import Proposals, W
+from durable_streams_cluster.replica.read_barrier import Barriers, R
 from durable_streams_cluster.storage.codecs import Proposal
 from durable_streams_cluster.streams.commands import grows
 
@@ -43,10 +44,10 @@ class _Oldest:
         return self.ticks
 
 
-class Following:
+class Following(Generic[W, R]):
     """Which leader has got the writes and reads that wait here."""
 
-    def __init__(self, own: Proposals, barriers: Barriers) -> None:
+    def __init__(self, own: Proposals[W], barriers: Barriers[R]) -> None:
         self._own = own
         self._barriers = barriers
         self._given_to = _NOBODY
@@ -98,7 +99,7 @@ class Following:
             self._own.give_all_again()
             self._barriers.ask_again()
 
-    def refused(self, refusal: Refused) -> list[tuple[object, Reason]]:
+    def refused(self, refusal: Refused) -> list[tuple[W, Reason]]:
         """A node did not take writes; the tokens of those that are certainly not stored, and why."""
         if refusal.incarnation != self._own.incarnation:
             return []  # They were an earlier life's.

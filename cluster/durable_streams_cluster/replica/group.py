@@ -5,7 +5,7 @@ To whom a leader hands over, of the voters that it knows something of.
 
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Generic, NamedTuple
 
 from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
 from durable_streams_cluster.raft import (
@@ -32,13 +32,13 @@ from durable_streams_cluster.raft.membership import decode
 from durable_streams_cluster.raft.progress import State
 from durable_streams_cluster.replica.apply import Applier
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
-from durable_streams_cluster.replica.conf_change import Members, MembershipApplied, Wish
+from durable_streams_cluster.replica.conf_change import Members, MembershipApplied, ResultCallback, Wish
 from durable_streams_cluster.replica.consistency_check import Comparing
-from durable_streams_cluster.replica.effects import Asked, Effects
+from durable_streams_cluster.replica.effects import Abandoned, Asked, Effects
 from durable_streams_cluster.replica.feature_level import LevelApplied, Levels
 from durable_streams_cluster.replica.follower_admission import Intake
 from durable_streams_cluster.replica.forwarding import Following
-from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.log_compaction import KeptLog
 from durable_streams_cluster.replica.messages import (
     Addressed,
@@ -51,9 +51,9 @@ from durable_streams_cluster.replica.messages import (
     SnapshotChunk,
     StateHash,
 )
-from durable_streams_cluster.replica.proposals import Proposals, size_of
+from durable_streams_cluster.replica.proposals import Proposals, W, size_of
 from durable_streams_cluster.replica.proposer import Lead
-from durable_streams_cluster.replica.read_barrier import Barrier, Barriers
+from durable_streams_cluster.replica.read_barrier import Barrier, Barriers, R
 from durable_streams_cluster.replica.snapshots import Arrived, Receiver, Sender, SnapshotInstalled
 from durable_streams_cluster.storage.kv import KvView
 from durable_streams_cluster.storage.raft_log import RaftLogStore
@@ -94,13 +94,13 @@ class _Remote(NamedTuple):
     number: int
 
 
-class Group:
+class Group(Generic[W, R]):
     """Everything of one group. The committed view for readers is ``store.committed``."""
 
     def __init__(
         self,
         group: GroupId,
-        place: Place,
+        identity: ReplicaIdentity,
         kv: KvView,
         now: Now,
         *,
@@ -108,32 +108,32 @@ class Group:
         settings: Settings | None = None,
     ) -> None:
         self.id = group
-        self.place = place
+        self.identity = identity
         self.store = StreamStore(kv, group)
         self.log = RaftLogStore(kv, group)
         applied = self.store.applied
         self.core = RaftCore(
             group,
-            ReplicaId(place.node, place.directory),
-            self.store.membership() or place.membership,
+            ReplicaId(identity.node, identity.instance_id),
+            self.store.membership() or identity.initial_membership,
             self.log.hard_state(),
             self.log,
             EntryId(Term(applied.term), Index(applied.index)),
             random=random,
             settings=settings,
         )
-        self.begun = Begun(place.incarnation, self.core.term, self.core.log.newest)
+        self.begun = Begun(identity.run_id, self.core.term, self.core.log.newest)
         """With what this life of this node began; others ask (``raft.lives``)."""
         self.time = ClusterTime(applied.cluster_ms, now)
-        self.levels = Levels(place.level, applied.level)
-        self._own = Proposals(place.incarnation)
+        self.levels = Levels(identity.max_feature_level, applied.level)
+        self._own = Proposals[W](identity.run_id)
         self.lead = Lead(self.core, self.log, self.time, self.levels, self._own)
         self.intake = Intake()
         self._applier = Applier(self.store, self._own, self.levels)
-        self._comparing = Comparing(group, self.core, place.build)
+        self._comparing = Comparing(group, self.core, identity.version)
         self._count_members()
         self.members = Members(self.core)
-        self._barriers = Barriers(place.incarnation)
+        self._barriers = Barriers[R](identity.run_id)
         self._visible = Index(applied.index)
         """The newest entry whose effect readers find."""
         self._following = Following(self._own, self._barriers)
@@ -193,7 +193,7 @@ class Group:
 
     def transfer_to(self, node: NodeId) -> bool:
         """Let ``node`` lead; False when it is no other voter, or this node does not lead."""
-        may = self.leads and node != self.place.node and node in self.core.membership.voters
+        may = self.leads and node != self.identity.node and node in self.core.membership.voters
         if may:
             self.core.transfer_to(node)
         return may
@@ -226,15 +226,15 @@ class Group:
         self._following.lost(peer)
         return chosen
 
-    def propose(self, command: Command, token: object, steady_ms: int) -> None:
+    def propose(self, command: Command, token: W, steady_ms: int) -> None:
         """Queue a command; ``token`` comes back in ``Effects.completions`` or ``refusals``."""
         self._own.add(command, token, size_of(command), steady_ms)
 
-    def read(self, barrier: Barrier) -> None:
+    def read(self, barrier: Barrier[R]) -> None:
         """Let a read wait for its barrier; ``written`` gives its token back."""
         self._barriers.add(barrier)
 
-    def change(self, wish: Wish, token: object) -> None:
+    def change(self, wish: Wish, token: ResultCallback) -> None:
         """Let a leader change who belongs; ``Effects.changes`` tells what became of it."""
         self.members.ask(wish, token)
 
@@ -248,7 +248,7 @@ class Group:
             self._stamp_asked = counts or self.store.committed.has_windows()
         return self._stamp_asked
 
-    def give_up(self, before_ms: int, *, given: bool = True) -> tuple[list[object], list[object]]:
+    def give_up(self, before_ms: int, *, given: bool = True) -> Abandoned[W, R]:
         """Forget whoever has waited since before ``before_ms`` (steady); not ``given``: without what a leader has got.
 
         Returns:
@@ -257,7 +257,7 @@ class Group:
 
         """
         withdrawn, unknown = self._own.give_up(before_ms, given=given)
-        return withdrawn + self._barriers.give_up(before_ms), unknown
+        return Abandoned(withdrawn=withdrawn, unknown=unknown, reads=self._barriers.give_up(before_ms))
 
     def close(self) -> None:
         """Let go of the store."""
@@ -269,7 +269,7 @@ class Group:
             self.released += self._parked.popleft()[1]
         self.core.persisted(number)
 
-    def written(self) -> list[object]:
+    def written(self) -> list[R]:
         """The turn's batch is in the store: readers may see it.
 
         Returns:
@@ -285,13 +285,13 @@ class Group:
 
     # --------------------------------------------------------------------------------------------------------- turn
 
-    def turn(self, effects: Effects, now: Now, *, syncing: bool) -> None:
+    def turn(self, effects: Effects[W], now: Now, *, syncing: bool) -> None:
         """Take what came in, give it to the leader or into the log, hand over to the disk, apply what is committed."""
         late, self._late = self._late, ()
         self._apply(effects, late)
         installing, self._arrived = (None, self._arrived) if late else (self._arrived, None)
         if installing is not None:
-            meta = SnapshotMeta(installing.last, installing.membership or self.place.membership)
+            meta = SnapshotMeta(installing.last, installing.membership or self.identity.initial_membership)
             self.core.step(installing.sender, InstallSnapshot(installing.term, meta))
         self.core.know_room(self.intake.begin(self.core.term))
         for sender, message in self._inbox:
@@ -321,11 +321,11 @@ class Group:
         gives = self.lead.has_more if self.leads else self.core.leader is not None and self._following.has_more
         effects.more = self.core.has_more or self.members.has_more or gives or bool(waits)
 
-    def urgent(self, effects: Effects) -> None:
+    def urgent(self, effects: Effects[W]) -> None:
         """Only what must not wait while the store takes no write: heartbeats."""
         effects.outbox += self._addressed(self.core.take_urgent())
 
-    def _take(self, effects: Effects, sender: NodeId, message: PeerMessage) -> None:
+    def _take(self, effects: Effects[W], sender: NodeId, message: PeerMessage) -> None:
         match message:
             case Forward():
                 for refused in self.lead.take(message):
@@ -357,7 +357,7 @@ class Group:
             case _:
                 self.core.step(sender, message)
 
-    def _take_chunk(self, effects: Effects, sender: NodeId, chunk: SnapshotChunk) -> None:
+    def _take_chunk(self, effects: Effects[W], sender: NodeId, chunk: SnapshotChunk) -> None:
         # Only who leads in a term sends one in it, also if this node has not heard from it for a while: when its store
         # took no write, the pieces of that time come before the next heartbeat.
         if chunk.term != self.core.term or self._arrived is not None:
@@ -371,7 +371,7 @@ class Group:
         elif taken is not None:
             self._tell(effects, sender, taken)
 
-    def _install(self, effects: Effects, ready: Ready | None, arrived: Arrived, now: Now) -> None:
+    def _install(self, effects: Effects[W], ready: Ready | None, arrived: Arrived, now: Now) -> None:
         """Go on from a snapshot, if the core takes it; then nothing else is applied in this turn."""
         answer = Addressed(arrived.sender, self.id, arrived.answer)
         if ready is None or ready.snapshot is None:
@@ -395,7 +395,7 @@ class Group:
             effects.events.append(MembershipApplied(arrived.membership))
         self._parked.append((ready.number, [answer]))
 
-    def _tell(self, effects: Effects, to: NodeId, message: PeerMessage) -> None:
+    def _tell(self, effects: Effects[W], to: NodeId, message: PeerMessage) -> None:
         effects.outbox.append(Addressed(to, self.id, message))
 
     def _addressed(self, messages: tuple[Outgoing, ...]) -> list[Addressed]:
@@ -403,7 +403,7 @@ class Group:
 
     # ----------------------------------------------------------------------------------------------- leading, or not
 
-    def _lead(self, effects: Effects, now: Now, *, syncing: bool) -> None:
+    def _lead(self, effects: Effects[W], now: Now, *, syncing: bool) -> None:
         self.lead.begin(now)
         self.core.know_time(self.time.at(now))
         if self._stamp_asked:
@@ -417,7 +417,7 @@ class Group:
 
     # -------------------------------------------------------------------------------------------------- what is ready
 
-    def _carry_out(self, effects: Effects, ready: Ready, *, applies: bool) -> None:
+    def _carry_out(self, effects: Effects[W], ready: Ready, *, applies: bool) -> None:
         self.log.stage(effects.batch, ready)
         for event in ready.events:
             effects.events.append(event)
@@ -454,14 +454,14 @@ class Group:
         wanted = [index for index in (self.core.wanted, self._sender.hold) if index is not None]
         return min(wanted, default=None)
 
-    def _answer(self, effects: Effects, token: object, index: Index | None) -> None:
+    def _answer(self, effects: Effects[W], token: object, index: Index | None) -> None:
         if isinstance(token, _Remote):
             self._tell(effects, token.sender, ReadAnswer(token.number, index))
         else:
             assert isinstance(token, int)
             self._barriers.answered(token, index)
 
-    def _apply(self, effects: Effects, entries: tuple[Entry, ...]) -> None:
+    def _apply(self, effects: Effects[W], entries: tuple[Entry, ...]) -> None:
         if not entries:
             return
         done = self._applier.apply(effects, entries)

@@ -1,21 +1,30 @@
-"""Who a replica is."""
+"""Identity of the local replica."""
 
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import FEATURE_LEVEL, Membership
 
 
-class Place(NamedTuple):
-    """Which replica this is."""
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ReplicaIdentity:
+    """Identity and startup parameters of the local replica.
+
+    Attributes:
+        node: Node name, unique within the cluster.
+        initial_membership: Used only if the store holds no membership yet.
+        run_id: Random 63-bit ID, generated at every start. It distinguishes this run's proposals and reads from those
+            of earlier runs and of other nodes.
+        version: Server version.
+        instance_id: ID of the data directory, as recorded in the membership. It survives restarts and changes when the
+            directory is wiped.
+        max_feature_level: Highest feature level this build can apply.
+
+    """
 
     node: NodeId
-    membership: Membership
-    incarnation: int
-    """Names this life of this node: no other life of any node has it."""
-    build: str = ""
-    """The version of the program."""
-    directory: int = 0
-    """The incarnation of the data directory, as memberships have it."""
-    level: int = FEATURE_LEVEL
-    """The newest feature level that the program knows."""
+    initial_membership: Membership
+    run_id: int
+    version: str = ""
+    instance_id: int = 0
+    max_feature_level: int = FEATURE_LEVEL

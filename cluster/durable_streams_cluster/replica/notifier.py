@@ -1,45 +1,54 @@
-"""Who waits for which stream to move. A wake carries no data; it says: look again."""
+"""Notification of changes to streams."""
 
 from collections.abc import Callable, Iterable
 
 
-class Tails:
-    """Callbacks by path. Register first, then look: between the two no wake can fall through."""
+class StreamNotifier:
+    """Registry of callbacks to run when a stream changes.
+
+    A notification carries no data. To miss no change, register first and then read the stream.
+    """
 
     def __init__(self) -> None:
         self._waiting: dict[str, dict[object, Callable[[], None]]] = {}
-        self.on_moved: list[Callable[[str], None]] = []
-        """Who is told of each stream that moves."""
-        self.on_all_moved: list[Callable[[], None]] = []
-        """Who is told that all may have moved, and that there may be others than before."""
+        self._listeners: list[Callable[[str], None]] = []
+        self._reset_listeners: list[Callable[[], None]] = []
 
-    def register(self, path: str, token: object, wake: Callable[[], None]) -> None:
-        """Call ``wake`` at every move of ``path`` until ``remove``."""
-        self._waiting.setdefault(path, {})[token] = wake
+    def subscribe(self, listener: Callable[[str], None]) -> None:
+        """Call ``listener`` with the path of every stream that changes."""
+        self._listeners.append(listener)
 
-    def remove(self, path: str, token: object) -> None:
-        """Forget a registration; not an error when it is not there."""
+    def subscribe_to_resets(self, listener: Callable[[], None]) -> None:
+        """Call ``listener`` when a snapshot replaces the state: any stream may have changed, appeared or vanished."""
+        self._reset_listeners.append(listener)
+
+    def register(self, path: str, key: object, wake: Callable[[], None]) -> None:
+        """Call ``wake`` on every change of ``path`` until ``remove`` is called with the same key."""
+        self._waiting.setdefault(path, {})[key] = wake
+
+    def remove(self, path: str, key: object) -> None:
+        """Remove a registration if it exists."""
         waiting = self._waiting.get(path)
         if waiting is not None:
-            waiting.pop(token, None)
+            waiting.pop(key, None)
             if not waiting:
                 del self._waiting[path]
 
     @property
     def paths(self) -> list[str]:
-        """Of the streams that somebody waits for."""
+        """The paths that have registrations."""
         return list(self._waiting)
 
-    def wakes(self, paths: Iterable[str]) -> list[Callable[[], None]]:
-        """These streams moved: what to call, each watcher once, however often they moved in the turn."""
-        moved = dict.fromkeys(paths)
-        for told in self.on_moved:
-            for path in moved:
-                told(path)
-        return [callback for path in moved for callback in self._waiting.get(path, {}).values()]
+    def notify(self, paths: Iterable[str]) -> list[Callable[[], None]]:
+        """Call the listeners once per distinct path, and return the registered callbacks for the caller to run."""
+        changed = dict.fromkeys(paths)
+        for listener in self._listeners:
+            for path in changed:
+                listener(path)
+        return [callback for path in changed for callback in self._waiting.get(path, {}).values()]
 
-    def all_wakes(self) -> list[Callable[[], None]]:
-        """The same when all may have moved: a snapshot took the place of what was here."""
-        for told in self.on_all_moved:
-            told()
-        return self.wakes(self.paths)
+    def notify_all(self) -> list[Callable[[], None]]:
+        """Like ``notify``, after a snapshot has replaced the state."""
+        for listener in self._reset_listeners:
+            listener()
+        return self.notify(self.paths)

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from typing import Generic, TypeVar
 
 import msgspec
 
@@ -15,11 +16,15 @@ WINDOW_BYTES = 4 * MIB
 of it is dropped, and given again with the next tick, for as long as others come: an eighth of the appends is stored."""
 
 
-class Own(msgspec.Struct):
+W = TypeVar("W")
+"""The caller's token for a write, returned with the write's result."""
+
+
+class Own(msgspec.Struct, Generic[W]):
     """One of them."""
 
     proposal: Proposal
-    token: object
+    token: W
     size: int
     """Bytes in an entry, at most."""
     since_ms: int
@@ -27,15 +32,15 @@ class Own(msgspec.Struct):
     """In which runs a leader was given it, that did not say that it did not take it: so it may be in a log."""
 
 
-class Proposals:
+class Proposals(Generic[W]):
     """By sequence number, in order."""
 
     def __init__(self, incarnation: int) -> None:
         """``incarnation`` names this life of this node; no other life of any node has it."""
         self.incarnation = incarnation
         self._last = 0
-        self._open: dict[int, Own] = {}
-        self._unsent: deque[Own] = deque()
+        self._open: dict[int, Own[W]] = {}
+        self._unsent: deque[Own[W]] = deque()
         self.run, self.letters = 1, 0
         """See ``Forward``: grows whenever some are given again; and how often some were taken since."""
         self._given_bytes = 0
@@ -44,16 +49,16 @@ class Proposals:
     def __len__(self) -> int:
         return len(self._open)
 
-    def add(self, command: Command, token: object, size: int, now_ms: int) -> None:
+    def add(self, command: Command, token: W, size: int, now_ms: int) -> None:
         """Take one in."""
         self._last += 1
         own = Own(Proposal(Origin(self.incarnation, self._last), command), token, size, now_ms)
         self._open[self._last] = own
         self._unsent.append(own)
 
-    def take(self, max_bytes: int) -> list[Own]:
+    def take(self, max_bytes: int) -> list[Own[W]]:
         """Those that no leader was given: one at least, if there is one, then up to ``max_bytes``."""
-        taken: list[Own] = []
+        taken: list[Own[W]] = []
         size = 0
         while self._unsent:
             own = self._unsent[0]
@@ -118,22 +123,22 @@ class Proposals:
         self._given_bytes = sum(own.size for number, own in self._open.items() if number < first)
         self.run, self.letters = self.run + 1, 0
 
-    def applied(self, sequence: int) -> Own | None:
+    def applied(self, sequence: int) -> Own[W] | None:
         """One is seen in the log; None if nobody waits for it any more."""
         return self._end(sequence) if sequence in self._open else None
 
-    def _end(self, sequence: int) -> Own:
+    def _end(self, sequence: int) -> Own[W]:
         own = self._open.pop(sequence)
         if not self._unsent or sequence < self._unsent[0].proposal.origin.sequence:
             self._given_bytes -= own.size
         return own
 
-    def settled(self, sessions: Sessions) -> list[Own]:
+    def settled(self, sessions: Sessions) -> list[Own[W]]:
         """A snapshot took the place of the log: those whose outcome is in no log that this node will see."""
         applied = [number for number in self._open if not sessions.is_new(self.incarnation, number)]
         return [self._end(number) for number in applied]
 
-    def refused(self, sequences: Iterable[int], run: int, *, for_good: bool) -> list[Own]:
+    def refused(self, sequences: Iterable[int], run: int, *, for_good: bool) -> list[Own[W]]:
         """Record that the leader rejected these proposals in the given run.
 
         Returns:
@@ -146,12 +151,12 @@ class Proposals:
                 each.given.remove(run)
         return [self._end(each.proposal.origin.sequence) for each in own if for_good and not each.given]
 
-    def refuse(self, of: Callable[[Command], bool]) -> list[Own]:
+    def refuse(self, of: Callable[[Command], bool]) -> list[Own[W]]:
         """End those of some kind that no leader ever got."""
         ended = [number for number, own in self._open.items() if not own.given and of(own.proposal.command)]
         return [self._end(number) for number in ended]
 
-    def give_up(self, before_ms: int, *, given: bool = True) -> tuple[list[object], list[object]]:
+    def give_up(self, before_ms: int, *, given: bool = True) -> tuple[list[W], list[W]]:
         """Forget those that have waited since before ``before_ms``; not ``given``: only those that no leader was given.
 
         Returns:

@@ -10,6 +10,7 @@ What a leader does with writes, its own and those that others forward: takes the
 
 from collections import deque
 from collections.abc import Callable
+from typing import Generic
 
 from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.common.limits import KIB, MAX_ENTRY_BYTES, MAX_INFLIGHT_BYTES
@@ -18,7 +19,7 @@ from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
 from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL, Levels
 from durable_streams_cluster.replica.forwarding import Letters, by_no_leader
 from durable_streams_cluster.replica.messages import Forward, Reason, Refused
-from durable_streams_cluster.replica.proposals import Proposals, size_of
+from durable_streams_cluster.replica.proposals import Proposals, W, size_of
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.streams.commands import Append, Command
@@ -84,10 +85,10 @@ HOLD_MS = 20
 """Writes wait so long, at most, for the entries under way: several times as long as a majority nearby takes."""
 
 
-class Lead:
+class Lead(Generic[W]):
     """Of one group; it does nothing while the node follows."""
 
-    def __init__(self, core: RaftCore, log: RaftLogStore, time: ClusterTime, levels: Levels, own: Proposals) -> None:
+    def __init__(self, core: RaftCore, log: RaftLogStore, time: ClusterTime, levels: Levels, own: Proposals[W]) -> None:
         """``own`` are the writes that came in at this node."""
         self._own = own
         self._core = core

@@ -1,15 +1,17 @@
 """One node's groups as one machine. No await, no clock, no disk: ``turn`` takes the time and returns ``Effects``."""
 
 from collections.abc import Callable
+from typing import Generic
 
 from durable_streams_cluster.common.ids import GroupId, NodeId
 from durable_streams_cluster.raft import AppendReply, Settings
 from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.replica.effects import Effects
+from durable_streams_cluster.replica.effects import Abandoned, Effects
 from durable_streams_cluster.replica.group import Group
-from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.messages import PROMISES, PeerMessage
-from durable_streams_cluster.replica.read_barrier import Barrier
+from durable_streams_cluster.replica.proposals import W
+from durable_streams_cluster.replica.read_barrier import Barrier, R
 from durable_streams_cluster.storage.kv import KvView, WriteBatch
 from durable_streams_cluster.streams.commands import Command
 
@@ -17,30 +19,30 @@ ONLY_GROUP = GroupId(1)
 """Every slot is on this group until placement moves some (DESIGN: Partitions)."""
 
 
-class Replica:
+class Replica(Generic[W, R]):
     """The groups of this node; today one."""
 
     def __init__(
         self,
-        place: Place,
+        identity: ReplicaIdentity,
         kv: KvView,
         now: Now,
         *,
         random: Callable[[int], int],
         settings: Settings | None = None,
     ) -> None:
-        self.group = Group(ONLY_GROUP, place, kv, now, random=random, settings=settings)
+        self.group = Group[W, R](ONLY_GROUP, identity, kv, now, random=random, settings=settings)
 
     def tick(self) -> None:
         """Time passed: elections, heartbeats."""
         self.group.tick()
 
     def believed(self, sender: NodeId, incarnation: int, messages: list[PeerMessage]) -> list[PeerMessage]:
-        """What of these messages counts.
+        """Drop the messages that a stale instance of a member must not be trusted with.
 
-        Of another data directory than a member's, under its name, only what anybody may ask or tell is heard: what it
-        promises counts for nobody, for it has forgotten what the member promised. It may have taken the member's place,
-        and lead, in a membership that this node has not got yet.
+        A node that has a member's name but another data directory has lost what the member promised, so its votes and
+        acknowledgements do not count. Its other messages do: it may have replaced the member and become the leader in
+        a configuration that this node has not received yet.
         """
         known = self.group.core.membership.member(sender)
         if known is None or known.incarnation in (0, incarnation):
@@ -60,7 +62,7 @@ class Replica:
         """What was sent to ``peer`` may be lost; whether it was being handed over to."""
         return self.group.lost(peer)
 
-    def read(self, barrier: Barrier) -> None:
+    def read(self, barrier: Barrier[R]) -> None:
         """Queue a read; ``written`` gives its token back when it may look."""
         self.group.read(barrier)
 
@@ -68,7 +70,7 @@ class Replica:
         """What an ``Effects.asked`` asked for is done."""
         self.group.answer_read(sender, number)
 
-    def propose(self, command: Command, token: object, steady_ms: int) -> None:
+    def propose(self, command: Command, token: W, steady_ms: int) -> None:
         """Queue a command; ``token`` comes back with its outcome."""
         self.group.propose(command, token, steady_ms)
 
@@ -76,7 +78,7 @@ class Replica:
         """Ask for an entry that only keeps the time; False when neither ``counts`` nor a stream counts on it."""
         return self.group.stamp(now, counts=counts)
 
-    def give_up(self, before_ms: int) -> tuple[list[object], list[object]]:
+    def give_up(self, before_ms: int) -> Abandoned[W, R]:
         """Forget who has waited too long: ``(withdrawn, unknown)``, see ``Group.give_up``."""
         return self.group.give_up(before_ms)
 
@@ -89,9 +91,9 @@ class Replica:
         """Whether a turn would leave what is proposed now to a later one: see ``Lead.holds``."""
         return self.group.lead.holds
 
-    def turn(self, now: Now, *, syncing: bool = False) -> Effects:
+    def turn(self, now: Now, *, syncing: bool = False) -> Effects[W]:
         """Do everything that follows from what was noted since the last turn; ``syncing``: a sync is under way."""
-        effects = Effects(WriteBatch())
+        effects: Effects[W] = Effects(WriteBatch())
         self.group.core.clocks.show(now.steady_ms, now.wall_ms)
         self.group.turn(effects, now, syncing=syncing)
         return effects
@@ -115,13 +117,13 @@ class Replica:
             return group.lead.held_ms(now, syncing=syncing)
         return None if group.waits else 0
 
-    def urgent(self) -> Effects:
+    def urgent(self) -> Effects[W]:
         """In place of a turn, also while the store takes no write: only what must not wait; nothing is written."""
-        effects = Effects(WriteBatch())
+        effects: Effects[W] = Effects(WriteBatch())
         effects.outbox, self.group.released = self.group.released, []
         self.group.urgent(effects)
         return effects
 
-    def written(self) -> list[object]:
+    def written(self) -> list[R]:
         """The turn's batch is in the store: readers may see it. Tokens of the reads that may look now."""
         return self.group.written()

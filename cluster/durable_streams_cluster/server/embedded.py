@@ -35,6 +35,7 @@ from durable_streams_cluster.telemetry.health import Check, failing
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.tracing import traces
 from durable_streams_cluster.transport.broadcast import Spreading
+from durable_streams_cluster.transport.interface import Nowhere
 
 log = logging.getLogger(__name__)
 
@@ -237,6 +238,7 @@ class _Run:
             self._fail,
             authenticator=security.guard,
             broadcaster=broadcaster,
+            transport=Nowhere(),
         )
         self._serving = serving
         entrance.attach(serving.app)

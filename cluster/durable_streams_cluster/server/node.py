@@ -40,6 +40,7 @@ from durable_streams_cluster.telemetry.metrics import GcPauseMonitor, Metrics
 from durable_streams_cluster.telemetry.tracing import traces
 from durable_streams_cluster.transport.broadcast import Spreading
 from durable_streams_cluster.transport.handshake import Identity
+from durable_streams_cluster.transport.interface import Nowhere
 from durable_streams_cluster.transport.peers import Handlers, Peers
 from durable_streams_cluster.transport.rpc_client import Contacts
 
@@ -212,6 +213,7 @@ class Node:
             lambda _: self._failed.set(),
             authenticator=self._security.guard,
             broadcaster=self._broadcaster,
+            transport=self._belonging.peers if self._belonging is not None else Nowhere(),
         )
         listen = self._config.listen
         app = serving.app if self._traces is None else Traced(serving.app, self._traces)
@@ -345,8 +347,8 @@ class Node:
         if waits_for and self._former is not None:
             asks = f"asks to be taken in anew ({waits_for}), for its store cannot be used: {self._former.reason}"
             return False, f"{asks}. {LOST_FOR_GOOD}"
-        if self._serving is not None and self._serving.driver.removal.known:
-            return False, self._serving.driver.removal.text
+        if self._serving is not None and self._serving.driver.status().removal_notice:
+            return False, self._serving.driver.status().removal_notice
         waits_for = waits_for or (self._belonging.foreign if self._belonging is not None else "")
         return not waits_for, waits_for or self._stored.cluster
 

@@ -15,15 +15,15 @@ from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.metrics import DriverCollector
-from durable_streams_cluster.driver.write_tracing import Steps
 from durable_streams_cluster.features.interface import NodeContext
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
 from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.raft import Room
 from durable_streams_cluster.replica.cluster_time import Now
+from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.replica.feature_level import LevelApplied
-from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.server.features import APPEND_VALIDATORS, build_node_features
 from durable_streams_cluster.service.background import Jobs
@@ -35,6 +35,7 @@ from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.telemetry.health import Check
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport.broadcast import Spreading
+from durable_streams_cluster.transport.interface import Transport
 
 log = logging.getLogger(__name__)
 
@@ -87,28 +88,41 @@ class Serving:
         *,
         authenticator: Guard | None,
         broadcaster: Spreading,
+        transport: Transport,
     ) -> None:
         """``calls`` are answered from here; ``fatal``: see ``Driver``. Before the start: :meth:`attach`."""
         self._config = config
         self._clock = clock
         rng = SystemRandom()
-        place = Place(stored.node, stored.first_membership, rng.getrandbits(63), __version__, stored.incarnation)
-        replica = Replica(place, kv, Now(clock.steady_ms(), clock.wall_ms()), random=rng.randrange)
-        driver = self.driver = Driver(replica, kv, clock, config.limits, metrics, fatal)
-        driver.removal.data_dir = config.data_dir
+        identity = ReplicaIdentity(
+            node=stored.node,
+            initial_membership=stored.first_membership,
+            run_id=rng.getrandbits(63),
+            version=__version__,
+            instance_id=stored.incarnation,
+        )
+        driver = self.driver = Driver(
+            replica=Replica(identity, kv, Now(clock.steady_ms(), clock.wall_ms()), random=rng.randrange),
+            kv=kv,
+            clock=clock,
+            limits=config.limits,
+            metrics=metrics,
+            transport=transport,
+            traces=calls.traces,
+            data_dir=config.data_dir,
+            on_fatal=fatal,
+        )
         if isinstance(kv, RocksKv):
-            driver.watchers.append(self._know_level)
-            self._know_level(LevelApplied(replica.group.levels.applied))
-        if calls.traces is not None:
-            driver.steps = Steps(replica.group, calls.traces)
+            driver.subscribe(self._know_level)
+            self._know_level(LevelApplied(driver.status().feature_level))
         self.streams = LocalStreams(
-            driver, config.limits, config.policies, guard=authenticator, validators=APPEND_VALIDATORS
+            driver.group, config.limits, config.policies, guard=authenticator, validators=APPEND_VALIDATORS
         )
         features = self._features = build_node_features(
             NodeContext(
                 config=config,
                 streams=self.streams,
-                driver=driver,
+                group=driver.group,
                 clock=clock,
                 rng=rng,
                 metrics=metrics,
@@ -132,12 +146,10 @@ class Serving:
         self._calls = calls
         metrics.register(DriverCollector(driver, kv=kv, clock=clock, cluster=stored.cluster).collect)
         self._chores = Jobs(
-            driver,
+            driver.group,
             self.streams,
-            clock,
-            metrics,
             end_live_reads=self._end_live,
-            tasks=features.tasks,
+            tasks=[driver.run_maintenance, *features.tasks],
             leader_tasks=features.leader_tasks,
         )
         self._jobs: asyncio.Task[None] | None = None
@@ -150,7 +162,7 @@ class Serving:
         follows = self._calls.follows
         self.app.crowd.unsent_bytes = lambda: front.unsent_bytes + follows.unsent_bytes
 
-    def _know_level(self, event: object) -> None:
+    def _know_level(self, event: ReplicaEvent) -> None:
         """Builds that do not know what was applied here must not open the directory any more."""
         if isinstance(event, LevelApplied):
             try:
@@ -161,18 +173,18 @@ class Serving:
     async def start(self) -> None:
         """Replay what the log holds, find a leader or be it, and listen; returns when requests are answered."""
         assert self._front is not None
-        await self.driver.start()
+        await self.driver.start(self.streams.lifetimes)
         # Before anything is served, which may take for ever: requests are given up, and a disk that gets room is seen.
         self._jobs = asyncio.create_task(self._chores.run(), name="jobs")
         self._jobs.add_done_callback(self._jobs_ended)
         await self._front.start()
         try:
             async with asyncio.timeout(UNSERVED_S):
-                await self.driver.is_served()
+                await self.driver.wait_until_serving()
         except TimeoutError:
-            if not self.driver.removal.known:
+            if not self.driver.status().removal_notice:
                 log.warning("nothing is served yet: %s", self._has_leader()[1])
-            await self.driver.is_served()
+            await self.driver.wait_until_serving()
         self._served = True
 
     async def drain(self) -> None:
@@ -183,8 +195,8 @@ class Serving:
         def left_s() -> float:
             return max(LEAST_S, (ends_ms - self._clock.steady_ms()) / 1000)
 
-        await self.driver.hand_over.run()
-        self.driver.removal.end()
+        await self.driver.transfer_leadership()
+        self.driver.begin_shutdown()
         healthy = self.driver.failure is None
         # Where there is no majority, some wait longer than there is time: they are told, rather than cut off.
         left = left_s()
@@ -225,22 +237,22 @@ class Serving:
     def _has_leader(self) -> tuple[bool, str]:
         if self.driver.failure is not None:
             return False, "failed, and stopping"
-        group = self.driver.replica.group
+        status = self.driver.status()
         # An election takes less, and waits for it are bounded: a probe in the midst of one moves no traffic.
-        led = group.can_read if group.alone else group.leaderless_ticks < UNREADY_TICKS
-        text = f"{group.core.role.value} in term {group.core.term}, led by {group.core.leader or 'nobody'}"
-        if group.core.leader is not None:
+        led = status.is_active_leader if status.is_sole_voter else status.leaderless_ticks < UNREADY_TICKS
+        text = f"{status.role.value} in term {status.term}, led by {status.leader or 'nobody'}"
+        if status.leader is not None:
             return led, text
-        if self.driver.removal.known:
+        if status.removal_notice:
             return False, text
-        return led, f"{text} (a majority of {', '.join(group.core.membership.voters)} is needed). {LOST_FOR_GOOD}"
+        return led, f"{text} (a majority of {', '.join(status.membership.voters)} is needed). {LOST_FOR_GOOD}"
 
     def _has_caught_up(self) -> tuple[bool, str]:
         # Before that it cannot answer; and whoever restarts nodes one by one must not take a voter for this one's sake.
         if not self._served:
             return False, "starting: not all is here that was acknowledged before"
-        group = self.driver.replica.group
-        member = group.core.membership.member(group.place.node)
+        status = self.driver.status()
+        member = status.membership.member(self.driver.identity.node)
         if member is not None and member.rises and not member.voter:
             return False, "a learner: it counts for no majority until it has caught up"
         return True, "as a voter" if member is not None and member.voter else "as a learner"
@@ -248,12 +260,13 @@ class Serving:
     def _has_room(self) -> tuple[bool, str]:
         # Reads go on without room. But of several nodes, those that take everything should get the traffic: also those
         # that give to a leader with room what they have none for. One that takes nothing falls behind.
-        space, group = self.driver.space, self.driver.replica.group
-        if group.leads or group.alone:
-            lacking = group.core.lacks_room
+        status = self.driver.status()
+        space, refusing = status.disk.summary, status.disk.rejects_writes
+        if status.is_leader or status.is_sole_voter:
+            lacking = status.quorum_lacks_space
             others = "; the disks of too many others are almost full: appends are refused" if lacking else ""
             # Where there is no other one, nobody could reach this one to read, or to delete what fills the disk.
-            return group.alone or not space.refusing, f"{space}{': appends are refused' if space.refusing else others}"
-        if group.core.room is Room.NONE:
+            return status.is_sole_voter or not refusing, f"{space}{': appends are refused' if refusing else others}"
+        if status.disk.pressure is Room.NONE:
             return False, f"{space}: nothing is taken from the leader, and what is new is not shown"
-        return True, f"{space}{': not fit to lead' if space.refusing else ''}"
+        return True, f"{space}{': not fit to lead' if refusing else ''}"

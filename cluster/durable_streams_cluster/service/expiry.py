@@ -15,9 +15,7 @@ from durable_streams_cluster.api.future import Answer
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, StorageError, Unavailable
 from durable_streams_cluster.common.ids import NodeId, Term
 from durable_streams_cluster.config.prefix_policies import Policies
-from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.replica.effects import Asked
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.retention import COMMAND_BYTES
 from durable_streams_cluster.service.scan import PER_ROUND
 from durable_streams_cluster.streams import expiry
@@ -40,24 +38,21 @@ SETTLING_MS = 2_000
 
 
 class Lifetimes:
-    """See the module."""
+    """See the module. Implements ``LeaderHooks``."""
 
-    def __init__(self, driver: Driver, policies: Policies) -> None:
-        self._driver = driver
+    def __init__(self, group: GroupHandle, policies: Policies) -> None:
+        self._group = group
         self._policies = policies
-        self._group = driver.replica.group
-        self._view = self._group.store.committed
-        self._group.lead.prepare = self._prepare
-        driver.on_asked = self._on_asked
+        self._view = self._group.view
+        self.needs_cluster_time = policies.ages or bool(policies.compacted)
         self._renewed: dict[StreamRef, int] = {}
         """Reads of streams with a TTL since their last recorded touch: cluster time (ms). Only the leader's memory."""
-        self._answering: set[asyncio.Task[None]] = set()
         self._doubted = False
         """Its clock was, when a stream with a date was last looked at: said once."""
 
     # -------------------------------------------------------------------------------------------------------- writes
 
-    def _prepare(self, command: Command) -> tuple[Command, ...]:
+    def prepare(self, command: Command) -> tuple[Command, ...]:
         """What the leader puts into the log for a command: the log keeps the order, so it finds what is over gone."""
         match command:
             case Create(path=path):
@@ -112,14 +107,14 @@ class Lifetimes:
             StorageError: the store cannot be read.
 
         """
-        if self._group.alone:
+        if self._group.is_sole_voter:
             self.check_leads()
         asked = self._deadline(path)
-        if not self._group.alone:
-            led, leads_soon = self._leader, self._group.leads and not self._group.can_read
-            if asked and self._group.can_read:
+        if not self._group.is_sole_voter:
+            led, leads_soon = self._leader, self._group.is_leader and not self._group.is_active_leader
+            if asked and self._group.is_active_leader:
                 await self._settle(path, renews=renews)
-            await self._driver.barrier(path if asked else None, renews=renews)
+            await self._group.read_barrier(path if asked else None, renews=renews)
             if self._deadline(path) and (not asked or leads_soon or self._leader != led):
                 # It came with what was waited for; or there is another leader, or this node is one since, that was not
                 # asked.
@@ -133,14 +128,14 @@ class Lifetimes:
 
         Raises as ``living``.
         """
-        if not self._group.alone or self._deadline(path):
+        if not self._group.is_sole_voter or self._deadline(path):
             return None
         self.check_leads()
         return self.here(path)
 
     @property
     def _leader(self) -> tuple[Term, NodeId | None]:
-        return self._group.core.term, self._group.core.leader
+        return self._group.term, self._group.leader
 
     def here(self, path: str) -> Found:
         """The stream at ``path``, as this node shows it; raises ``StorageError``."""
@@ -152,9 +147,9 @@ class Lifetimes:
 
     def check_leads(self) -> None:
         """Raise ``Unavailable`` unless this node leads, and so a group of one is as new as can be."""
-        if self._driver.failure is not None:
+        if self._group.has_failed:
             raise Unavailable("this node has failed and is stopping")
-        if not self._group.can_read:
+        if not self._group.is_active_leader:
             raise Unavailable("no leader yet")
 
     def _deadline(self, path: str) -> bool:
@@ -181,13 +176,13 @@ class Lifetimes:
         try:
             over = self._over(path)
         except StorageError as error:
-            self._driver.fail(error)
+            self._group.fail(error)
             raise Unavailable("this node has failed and is stopping") from error
-        return self._driver.propose(over[0], COMMAND_BYTES) if over else None
+        return self._group.propose(over[0], COMMAND_BYTES) if over else None
 
-    def _doubts_clock(self, now: Now) -> bool:
+    def _doubts_clock(self) -> bool:
         """Whether this node is alone with its wall clock: then no stream ends by its date (DESIGN: Time)."""
-        doubts = self._group.core.clocks.is_doubted(self._group.core.membership.voters, *now)
+        doubts = self._group.has_clock_skew()
         if doubts and not self._doubted:
             log.warning(
                 "the clocks of other nodes show another time than this one's: while it leads, no stream ends at its "
@@ -200,10 +195,9 @@ class Lifetimes:
         """Whether its time is up, as far as this node knows."""
         if meta.ttl_s is None and meta.expires_at_ms is None:
             return False
-        now = self._driver.now()
-        cluster_ms = self._group.time.at(now)
-        wall_ms = 0 if meta.expires_at_ms is not None and self._doubts_clock(now) else now.wall_ms
-        led_since = self._group.lead.since_ms
+        cluster_ms = self._group.cluster_time_ms()
+        wall_ms = 0 if meta.expires_at_ms is not None and self._doubts_clock() else self._group.wall_ms()
+        led_since = self._group.leader_since_ms
         if cluster_ms - led_since < SETTLING_MS and meta.touched_at < led_since:
             return False
         touched_at = self._renewed.get(ref, 0)
@@ -216,12 +210,12 @@ class Lifetimes:
             Whether that took a wait.
 
         """
-        cluster_ms = self._group.time.at(self._driver.now())
+        cluster_ms = self._group.cluster_time_ms()
         if cluster_ms - meta.touched_at < expiry.coalesce_ms(meta):
             self._renewed[ref] = cluster_ms
             return False
         try:
-            touched = self._driver.propose(Touch(path, ref.id), COMMAND_BYTES)
+            touched = self._group.propose(Touch(path, ref.id), COMMAND_BYTES)
         except Overloaded:
             self._renewed[ref] = cluster_ms  # recorded by a later read; what is stored is still read meanwhile
             return False
@@ -233,11 +227,6 @@ class Lifetimes:
 
     # ------------------------------------------------------------------------------------------------- for other nodes
 
-    def _on_asked(self, asked: Asked) -> None:
-        task = asyncio.ensure_future(self._answer(asked))
-        self._answering.add(task)
-        task.add_done_callback(self._answering.discard)
-
     async def _settle_all(self, paths: Sequence[str], *, renews: bool) -> None:
         for first in range(0, len(paths), TOGETHER):  # One after the other, each would wait for a commit of its own.
             settling = (self._settle(path, renews=renews) for path in paths[first : first + TOGETHER])
@@ -245,15 +234,16 @@ class Lifetimes:
                 if ended is not None:
                     raise ended
 
-    async def _answer(self, asked: Asked) -> None:
+    async def before_remote_read(self, *, renewed: Sequence[str], seen: Sequence[str]) -> bool:
+        """Expire or renew the streams that a follower is about to read; return whether that succeeded."""
         for _ in range(TRIES):
             try:
-                await self._settle_all(asked.seen, renews=False)
-                await self._settle_all(asked.renewed, renews=True)
+                await self._settle_all(seen, renews=False)
+                await self._settle_all(renewed, renews=True)
             except Overloaded:  # Others share the question, and would be asked about again much later.
                 await asyncio.sleep(AGAIN_S)
             except ClusterError:
-                return  # The asker comes back, to this leader or to the next.
+                return False  # The asker comes back, to this leader or to the next.
             else:
-                self._driver.answer_read(asked)
-                return
+                return True
+        return False

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import Answer
 from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.expiry import Lifetimes
 from durable_streams_cluster.streams import forks, read
 from durable_streams_cluster.streams.commands import Append, Branch, Create, Delete, Fork
@@ -41,11 +41,10 @@ class Waits(NamedTuple):
 class Forking:
     """Of one node."""
 
-    def __init__(self, driver: Driver, lifetimes: Lifetimes, timeout_s: float) -> None:
+    def __init__(self, group: GroupHandle, lifetimes: Lifetimes, timeout_s: float) -> None:
         """``timeout_s``: nothing waits for longer before it is proposed."""
-        self._driver = driver
+        self._group = group
         self._timeout_s = timeout_s
-        self._group = driver.replica.group
         self._lifetimes = lifetimes
         self._turn = asyncio.Semaphore(1)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -71,7 +70,7 @@ class Forking:
                 raise Overloaded("too many forks within appends are asked for; nothing was made")
         elif len(queue) >= MOST_BEHIND:
             raise Overloaded("too much waits for this stream to be made; nothing was stored")
-        self._driver.admission.admit(command, size)
+        self._group.reserve(command, size)
         waits = Waits(command, propose, size, asyncio.get_running_loop().time(), Answer())
         if queue is None:
             queue = self.waiting[command.path] = deque()
@@ -90,10 +89,10 @@ class Forking:
                     command = await self._placed(command, since_s)
                     self._check_time(since_s)
                 finally:
-                    self._driver.admission.release((answer, size))  # What is proposed is counted anew.
+                    self._group.release(size)  # What is proposed is counted anew.
                 propose(command).then(answer.tell)
             except StorageError as error:
-                self._driver.fail(error)
+                self._group.fail(error)
                 answer.tell(Unavailable("this node has failed and is stopping"))
             except Exception as error:
                 answer.tell(error)
@@ -104,7 +103,7 @@ class Forking:
 
         It is only compared then. But it may be deleted at this moment: so the place must not be missing.
         """
-        view = self._group.store.committed
+        view = self._group.view
         ref, fork = view.find(command.path), self._place_of(command)
         there = view.meta(ref) if ref is not None else None
         if there is None or there.parent is None or fork is None or fork.offset is None:
@@ -136,7 +135,7 @@ class Forking:
             found = self._lifetimes.here(fork.source)  # Not as it was before the wait: it may have been trimmed.
             if not isinstance(found, tuple):
                 return command
-            view, (ref, source) = self._group.store.committed, found
+            view, (ref, source) = self._group.view, found
             anchor = forks.anchor_of(view, ref, source, fork)
             following = next(read.records(view, ref, source, anchor), None) if isinstance(anchor, int) else None
             if not isinstance(anchor, int) or following is None:

@@ -10,7 +10,7 @@ from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.common.errors import StorageError, Unavailable
 from durable_streams_cluster.common.limits import MIB, RESERVED, Limits
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.expiry import Found, Lifetimes
 from durable_streams_cluster.service.forks import Forking
 from durable_streams_cluster.service.page_cache import PageCache, PageKey
@@ -52,22 +52,21 @@ class LocalStreams:
 
     def __init__(
         self,
-        driver: Driver,
+        group: GroupHandle,
         limits: Limits,
         policies: Policies | None = None,
         guard: Guard | None = None,
         validators: Sequence[AppendValidator] = (),
     ) -> None:
         """``guard`` knows how much whoever makes streams may keep; None: nobody is asked who they are."""
-        self._driver = driver
+        self._group = group
         self._limits = limits
         policies = self._policies = policies or Policies({})
-        self.retention = Retention(driver, policies)
-        self.lifetimes = Lifetimes(driver, policies)
+        self.retention = Retention(group, policies)
+        self.lifetimes = Lifetimes(group, policies)
         self._validators = validators
-        self._forking = Forking(driver, self.lifetimes, limits.proposal_timeout_s)
-        self._group = driver.replica.group
-        self._view = self._group.store.committed
+        self._forking = Forking(group, self.lifetimes, limits.proposal_timeout_s)
+        self._view = self._group.view
         self._quotas = Quotas(self._view, guard) if guard is not None else None
         self._pages = PageCache(PAGE_CACHE_BYTES)
         self._making: dict[PageKey, asyncio.Future[Page]] = {}
@@ -100,15 +99,15 @@ class LocalStreams:
     def _propose(self, command: Create | Append | Delete) -> Answer:
         size = _held(command)
         if isinstance(command, Delete):
-            return self._driver.propose(command, size)
+            return self._group.propose(command, size)
         if command.body and self._policies:
             policy = self._policies.of(command.path)
             for validate in self._validators:
                 validate(command, policy)
         if self._quotas is None:
-            return self._driver.propose(command, size)
+            return self._group.propose(command, size)
         try:
-            return self._quotas.propose(command, lambda: self._driver.propose(command, size))
+            return self._quotas.propose(command, lambda: self._group.propose(command, size))
         except StorageError as error:
             raise self._failed(error) from error
 
@@ -138,10 +137,10 @@ class LocalStreams:
             raise self._failed(error) from error
 
     async def _fresh(self) -> None:
-        if self._group.alone:
+        if self._group.is_sole_voter:
             self.lifetimes.check_leads()
         else:
-            await self._driver.barrier()
+            await self._group.read_barrier()
 
     async def _list(self, prefix: str, after: str, limit: int) -> list[Described]:
         await self._fresh()
@@ -157,7 +156,7 @@ class LocalStreams:
                 if ref is None or meta is None or meta.deleted:
                     continue
                 # Only the leader knows of reads that gave a stream more time: elsewhere the log says what is over.
-                if not (self._group.leads and self.lifetimes.is_due(ref, meta)):
+                if not (self._group.is_leader and self.lifetimes.is_due(ref, meta)):
                     found.append(_described(meta))
             if not paths:
                 break
@@ -169,7 +168,7 @@ class LocalStreams:
         self, path: str, at: Offset | From, max_bytes: int | None = None, *, fresh: bool = True
     ) -> Page | ReadRejected:
         """See ``api.Streams``."""
-        if self._driver.failure is not None:
+        if self._group.has_failed:
             raise Unavailable("this node has failed and is stopping")
         try:
             found = await self.lifetimes.living(path, renews=True) if fresh else self.lifetimes.here(path)
@@ -191,7 +190,7 @@ class LocalStreams:
 
     def _failed(self, error: StorageError) -> Unavailable:
         """A store that cannot be read is as bad as one that cannot be written: the process ends."""
-        self._driver.fail(error)
+        self._group.fail(error)
         return Unavailable("this node has failed and is stopping")
 
     def _here(self, found: Found, at: Offset | From, max_bytes: int) -> "Page | ReadRejected | asyncio.Future[Page]":
@@ -214,7 +213,7 @@ class LocalStreams:
 
     def watch(self, path: str) -> PathWatch:
         """See ``api.Streams``."""
-        return PathWatch(self._driver.tails, path)
+        return PathWatch(self._group.notifier, path)
 
     def _page(self, ref: StreamRef, meta: StreamMeta, start: Offset, max_bytes: int) -> "Page | asyncio.Future[Page]":
         """The page from ``start`` on: kept from before, made now, or being made for somebody else."""

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import KIB
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.retention import COMMAND_BYTES
 from durable_streams_cluster.service.scan import Changed
 from durable_streams_cluster.streams.commands import Compact, Kept
@@ -24,10 +24,9 @@ TRIES = 60
 class Beginnings:
     """Of the streams that a node leads."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
-        self._group = driver.replica.group
-        self._view = self._group.store.committed
+    def __init__(self, group: GroupHandle) -> None:
+        self._group = group
+        self._view = self._group.view
 
     async def write(
         self,
@@ -61,18 +60,18 @@ class Beginnings:
     def give_up(self, path: str, ref: StreamRef) -> None:
         """Take back what was written down so far."""
         meta = self._view.meta(ref)
-        if meta is not None and meta.draft is not None and self._group.can_read:
+        if meta is not None and meta.draft is not None and self._group.is_active_leader:
             base = meta.base_number
             with contextlib.suppress(ClusterError):  # Whoever begins anew does it.
-                self._driver.propose(Compact(path, ref.id, meta.draft.number, (), -1, base=base), COMMAND_BYTES)
+                self._group.propose(Compact(path, ref.id, meta.draft.number, (), -1, base=base), COMMAND_BYTES)
 
     async def _propose(self, ref: StreamRef, command: Compact, size: int) -> int:
         """Propose a part, and return the number of the draft that it is of."""
         for _ in range(TRIES):
-            if not self._group.can_read:
+            if not self._group.is_active_leader:
                 raise Changed("this node leads no more")
             try:
-                proposed = self._driver.propose(command, size + COMMAND_BYTES)
+                proposed = self._group.propose(command, size + COMMAND_BYTES)
             except Overloaded:
                 await asyncio.sleep(1)
                 continue

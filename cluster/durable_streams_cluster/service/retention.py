@@ -7,7 +7,7 @@ from itertools import islice
 from durable_streams_cluster.api.future import Answer
 from durable_streams_cluster.common.errors import Overloaded, StorageError
 from durable_streams_cluster.config.prefix_policies import Policies
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.scan import PER_ROUND, Few, Walk, is_there
 from durable_streams_cluster.streams import retention
 from durable_streams_cluster.streams.commands import Trim
@@ -24,22 +24,20 @@ COMMAND_BYTES = 512
 class Retention:
     """Trims streams whose policy keeps a size or an age. ``grew`` is called for each append, so it is cheap."""
 
-    def __init__(self, driver: Driver, policies: Policies) -> None:
-        self._driver = driver
+    def __init__(self, group: GroupHandle, policies: Policies) -> None:
+        self._group = group
         self._policies = policies
-        if policies.ages:
-            driver.counts_time = True
         self._grown: dict[str, None] = {}
         self._oldest: dict[StreamRef, tuple[int, int]] = {}
         """Of streams that are trimmed by age: the head (bytes), and when the append there was stored (cluster ms)."""
         self.applies = bool(policies.trimmed)
         """Whether there is any such policy."""
-        self._walk = Walk(driver.replica.group.store.committed, policies.trimmed)
+        self._walk = Walk(group.view, policies.trimmed)
 
     def grew(self, path: str) -> None:
         """A stream took an append, perhaps."""
         keep = self._policies.of(path).retain_bytes if self.applies else None
-        if keep is None or not self._driver.replica.group.can_read:  # The leader trims; its walk meets all others.
+        if keep is None or not self._group.is_active_leader:  # The leader trims; its walk meets all others.
             return
         with contextlib.suppress(StorageError):  # no matter of the append; the walk meets it, too
             found = self._find(path)
@@ -59,7 +57,7 @@ class Retention:
         await few.settled()
 
     def _find(self, path: str) -> tuple[StreamRef, StreamMeta] | None:
-        view = self._driver.replica.group.store.committed
+        view = self._group.view
         ref = view.find(path)
         meta = view.meta(ref) if ref is not None else None
         return (ref, meta) if ref is not None and meta is not None and not meta.deleted else None
@@ -73,25 +71,24 @@ class Retention:
         if before <= meta.head:
             return None
         try:
-            return self._driver.propose(Trim(path, ref.id, before), COMMAND_BYTES)
+            return self._group.propose(Trim(path, ref.id, before), COMMAND_BYTES)
         except Overloaded:
             self._grown[path] = None  # in a later round
             return None
 
     async def _cut(self, path: str, ref: StreamRef, meta: StreamMeta) -> int:
         policy = self._policies.of(path)
-        group = self._driver.replica.group
-        view = group.store.committed
+        view = self._group.view
         before = meta.head
         if policy.retain_bytes is not None:
             before = retention.cut_by_size(view, ref, meta, policy.retain_bytes)
         if policy.retain_age_s is not None:
-            before_ms = group.time.at(self._driver.now()) - policy.retain_age_s * 1000
+            before_ms = self._group.cluster_time_ms() - policy.retain_age_s * 1000
             before = max(before, await self._cut_by_age(ref, meta, before_ms))
         return before
 
     async def _cut_by_age(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:
-        view = self._driver.replica.group.store.committed
+        view = self._group.view
         head, oldest_ms = self._oldest.get(ref, (-1, 0))
         if head != meta.head:
             found_ms = retention.oldest_ms(view, ref, meta)

@@ -27,7 +27,7 @@ async def node(folder: Path) -> AsyncIterator[tuple[Copies, LocalStreams]]:
     async with streams_in(folder) as (streams, driver):
         IdentityFile(folder).write(STORED)
         await streams.create(create("s", body=b"x" * 100_000))
-        yield Copies(folder, driver._kv, driver, STORED), streams  # type: ignore[arg-type]
+        yield Copies(folder, driver._ready_loop._kv, driver, STORED), streams  # type: ignore[arg-type]
 
 
 class Taker:

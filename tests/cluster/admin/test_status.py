@@ -3,22 +3,19 @@
 import asyncio
 from random import Random
 
-from durable_streams_cluster.common.version import __version__
 from msgspec.structs import replace
 
 from durable_streams_cluster.admin.status import CATCH_UP_S, Reports, Standing
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.raft import Member, Membership
 from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.memory import MemoryKv
-from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1.peer_pb2 import Follower, ReportReply
-from tests.support.virtual_time_node import SimulatedClock, append, create, simulate, started
+from tests.support.virtual_time_node import SimulatedClock, append, create, new_driver, simulate, started
 
 MEMBERS = tuple(Member(NodeId(f"n{number}"), number, f"h{number}:4439", voter=number < 4) for number in range(1, 5))
 STORED = StoredIdentity(NodeId("n1"), 1, "c-1", MEMBERS, begun=True)
@@ -43,9 +40,9 @@ def one_of_four(others: Others) -> Reports:
     """n1, which has never heard from the others."""
     clock = SimulatedClock()
     kv = MemoryKv()
-    place = Place(NodeId("n1"), Membership(MEMBERS), 1)
-    replica = Replica(place, kv, Now(clock.steady_ms(), 0), random=Random(1).randrange)
-    driver = Driver(replica, kv, clock, Limits(), Metrics(), lambda _: None)
+    identity = ReplicaIdentity(node=NodeId("n1"), initial_membership=Membership(MEMBERS), run_id=1)
+    replica = Replica(identity, kv, Now(clock.steady_ms(), 0), random=Random(1).randrange)
+    driver = new_driver(replica, kv, clock)
     return Reports(STORED, driver, lambda: FINE, others)
 
 

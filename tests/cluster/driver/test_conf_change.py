@@ -22,12 +22,11 @@ def test_what_is_asked_of_a_node_that_is_alone_again_does_not_wait_for_others() 
     """Of a node without others no message makes a turn, and no tick does."""
 
     async def play() -> None:
-        world = await started()
-        world.driver.transport = Unreachable()
+        world = await started(transport=Unreachable())
         told: list[Result] = []
         wishes: list[Wish] = [AddLearner(Member(N4, 4)), Remove(N4), AddLearner(Member(N5, 5))]
         for wish in wishes:
-            world.driver.change(wish, told.append)
+            world.driver.change_membership(wish, told.append)
         await asyncio.sleep(1)
         assert [each.learners for each in told if isinstance(each, Membership)] == [(N4,), (), (N5,)]
         assert world.group.leads
@@ -37,11 +36,10 @@ def test_what_is_asked_of_a_node_that_is_alone_again_does_not_wait_for_others() 
 
 def test_a_node_that_is_alone_is_idle_when_all_is_answered() -> None:
     async def play() -> None:
-        world = await started()
-        world.driver.transport = Unreachable()
+        world = await started(transport=Unreachable())
         told: list[Result] = []
         for wish in (AddLearner(Member(N4, 4)), Remove(N4)):
-            world.driver.change(wish, told.append)
+            world.driver.change_membership(wish, told.append)
         await asyncio.sleep(1)
         turns = world.metrics.turns
         await asyncio.sleep(60)

@@ -29,7 +29,7 @@ def room(free: int, wanted: int = WANTED, *, unwritten: int = 0, covered: int = 
 
 async def look(world: World, free: int) -> None:
     world.kv.space = room(free)
-    world.driver.look()
+    world.driver._ready_loop.check_disk()
     await settle()
 
 
@@ -290,8 +290,8 @@ def test_a_fault_that_a_look_finds_ends_the_node() -> None:
     async def main() -> None:
         world = await started()
         world.disk.failure = StorageError("compaction failed in 000012.sst")
-        world.driver.look()
-        world.driver.look()  # one at a time
+        world.driver._ready_loop.check_disk()
+        world.driver._ready_loop.check_disk()  # one at a time
         await settle()
         assert world.fatal == [world.disk.failure]
 

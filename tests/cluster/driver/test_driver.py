@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.api.future import Told
-from durable_streams_cluster.driver.driver import FEW_COMPLETIONS
+from durable_streams_cluster.driver.ready_loop import MAX_EAGER_COMPLETIONS
 from durable_streams_cluster.raft import AppendEntries
 from tests.cluster.replica.harness import create
 from tests.support.fake_followers import Followers, leading
@@ -19,7 +19,9 @@ def news(followers: Followers, path: str) -> int:
     return sum(1 for message in sent if message.commit >= index and not message.entries)
 
 
-@pytest.mark.parametrize(("writes", "heard_before"), [(1, 0), (FEW_COMPLETIONS, 0), (FEW_COMPLETIONS + 1, 2)])
+@pytest.mark.parametrize(
+    ("writes", "heard_before"), [(1, 0), (MAX_EAGER_COMPLETIONS, 0), (MAX_EAGER_COMPLETIONS + 1, 2)]
+)
 def test_few_are_answered_before_news_is_sent_and_many_after(writes: int, heard_before: int) -> None:
     async def main() -> None:
         driver, followers = await leading()
@@ -29,7 +31,7 @@ def test_few_are_answered_before_news_is_sent_and_many_after(writes: int, heard_
             heard.append(news(followers, "stream-0"))
 
         for number in range(writes):
-            driver.propose(create(f"stream-{number}"), 100).then(told)
+            driver.group.propose(create(f"stream-{number}"), 100).then(told)
         await asyncio.sleep(0.001)
         assert len(heard) == writes
         assert set(heard) == {heard_before}

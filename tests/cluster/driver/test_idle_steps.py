@@ -13,11 +13,11 @@ def test_an_entry_takes_a_leader_two_turns() -> None:
 
     async def main() -> None:
         driver, _ = await leading()
-        await driver.propose(create("s"), 0)
+        await driver.group.propose(create("s"), 0)
         await settle()
         metrics = driver._metrics
         before = metrics.turns
-        await driver.propose(append("s"), 0)
+        await driver.group.propose(append("s"), 0)
         await settle()
         assert metrics.turns - before == 2
         driver.close()
@@ -28,11 +28,11 @@ def test_an_entry_takes_a_leader_two_turns() -> None:
 def test_what_comes_while_an_entry_is_under_way_is_not_forgotten() -> None:
     async def main() -> None:
         driver, _ = await leading()
-        await driver.propose(create("s"), 0)
-        waiting = [driver.propose(append("s"), 0)]
+        await driver.group.propose(create("s"), 0)
+        waiting = [driver.group.propose(append("s"), 0)]
         for _ in range(20):
             await asyncio.sleep(0)
-            waiting.append(driver.propose(append("s"), 0))
+            waiting.append(driver.group.propose(append("s"), 0))
         begun = asyncio.get_running_loop().time()
         await asyncio.gather(*waiting)
         assert asyncio.get_running_loop().time() - begun < 0.01, "no timer had to help"

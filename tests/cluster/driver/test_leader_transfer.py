@@ -15,7 +15,7 @@ from tests.support.virtual_time_node import settle, simulate
 def test_it_waits_until_another_one_leads() -> None:
     async def main() -> None:
         driver, followers = await leading()
-        handing = asyncio.ensure_future(driver.hand_over.run())
+        handing = asyncio.ensure_future(driver.transfer_leadership())
         await settle()
         assert followers.told, "the next one is told to stand"
         assert not handing.done(), "nobody else leads yet"
@@ -33,7 +33,7 @@ def test_it_gives_up_in_bounded_time() -> None:
     async def main() -> None:
         driver, followers = await leading()
         began = asyncio.get_running_loop().time()
-        await driver.hand_over.run()
+        await driver.transfer_leadership()
         assert asyncio.get_running_loop().time() - began <= ATTEMPTS * ATTEMPT_S + 0.1
         assert driver.replica.group.core.role is Role.LEADER
         assert followers.told
@@ -46,7 +46,7 @@ def test_it_hands_over_to_nobody_who_is_gone() -> None:
     async def main() -> None:
         driver, followers = await leading()
         followers.leave(NEXT)
-        handing = asyncio.ensure_future(driver.hand_over.run())
+        handing = asyncio.ensure_future(driver.transfer_leadership())
         await settle()
         assert set(followers.told) == {OTHER}
         handing.cancel()
@@ -58,7 +58,7 @@ def test_it_hands_over_to_nobody_who_is_gone() -> None:
 def test_who_goes_while_being_told_is_not_waited_for() -> None:
     async def main() -> None:
         driver, followers = await leading()
-        handing = asyncio.ensure_future(driver.hand_over.run())
+        handing = asyncio.ensure_future(driver.transfer_leadership())
         await settle()
         (first,) = set(followers.told)
         followers.leave(first)
@@ -73,7 +73,7 @@ def test_who_goes_while_being_told_is_not_waited_for() -> None:
 def test_others_may_go_meanwhile() -> None:
     async def main() -> None:
         driver, followers = await leading()
-        handing = asyncio.ensure_future(driver.hand_over.run())
+        handing = asyncio.ensure_future(driver.transfer_leadership())
         await settle()
         (first,) = set(followers.told)
         (other,) = {NEXT, OTHER} - {first}
@@ -93,7 +93,7 @@ def test_when_all_go_it_waits_for_none() -> None:
     async def main() -> None:
         driver, followers = await leading()
         began = asyncio.get_running_loop().time()
-        handing = asyncio.ensure_future(driver.hand_over.run())
+        handing = asyncio.ensure_future(driver.transfer_leadership())
         await settle()
         followers.leave(NEXT)
         followers.leave(OTHER)

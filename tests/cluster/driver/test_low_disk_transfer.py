@@ -10,7 +10,7 @@ from durable_streams_cluster.common.errors import StorageFull
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.driver.leader_transfer import LOOKS, PAUSE_MS, MakingWay
+from durable_streams_cluster.driver.leader_transfer import COOLDOWN_MS, LOW_DISK_CHECKS, DiskPressureMonitor
 from durable_streams_cluster.raft import (
     SCANT_BYTES,
     AppendEntries,
@@ -32,18 +32,18 @@ WANTED = 100 * MIB
 
 
 async def look(driver: Driver, free_mib: int) -> None:
-    driver._kv.space = Space(free_mib * MIB, 1000 * MIB, WANTED, 0, 1000 * MIB)  # type: ignore[attr-defined]
-    driver.look()
+    driver._ready_loop._kv.space = Space(free_mib * MIB, 1000 * MIB, WANTED, 0, 1000 * MIB)  # type: ignore[attr-defined]
+    driver._ready_loop.check_disk()
     await asyncio.sleep(0.5)  # heartbeats and their answers
 
 
-def making_way(driver: Driver) -> MakingWay:
-    return MakingWay(driver.replica.group, driver.hand_over, driver._clock)
+def making_way(driver: Driver) -> DiskPressureMonitor:
+    return DiskPressureMonitor(driver.replica, driver._transfer, driver.clock)
 
 
-async def looks(way: MakingWay, count: int = LOOKS) -> None:
+async def looks(way: DiskPressureMonitor, count: int = LOW_DISK_CHECKS) -> None:
     for _ in range(count):
-        way.look()
+        way.check()
         await settle()
 
 
@@ -52,7 +52,7 @@ def told(followers: Followers) -> list[NodeId]:
     return list(dict.fromkeys(followers.told))
 
 
-@pytest.mark.parametrize(("free", "enough"), [(124, LOOKS), (100, LOOKS), (99, 1), (10, 1)])
+@pytest.mark.parametrize(("free", "enough"), [(124, LOW_DISK_CHECKS), (100, LOW_DISK_CHECKS), (99, 1), (10, 1)])
 def test_a_leader_whose_disk_runs_full_lets_one_with_room_lead(free: int, enough: int) -> None:
     async def main() -> None:
         driver, followers = await leading()
@@ -92,9 +92,9 @@ def test_it_makes_way_once_in_a_while() -> None:
         await looks(way)
         await asyncio.sleep(10)  # Who was told did not stand.
         followers.told.clear()
-        await looks(way, 3 * LOOKS)
+        await looks(way, 3 * LOW_DISK_CHECKS)
         assert not followers.told
-        await asyncio.sleep(PAUSE_MS / 1000)
+        await asyncio.sleep(COOLDOWN_MS / 1000)
         await looks(way)
         assert followers.told
         driver.close()
@@ -107,11 +107,11 @@ def test_a_follower_gives_the_leader_what_its_own_disk_has_no_room_for() -> None
         driver, followers = await leading()
         await look(driver, 10)
         with pytest.raises(StorageFull):
-            driver.propose(create("s"), 1)
+            driver.group.propose(create("s"), 1)
         term = driver.replica.group.core.term
         followers.deliver(OTHER, Heartbeat(Term(term + 1), Index(0), 0))
         await settle()
-        driver.propose(create("s"), 1)
+        driver.group.propose(create("s"), 1)
         await settle()
         given = [each for to, each in followers.heard if to == OTHER and isinstance(each, Forward)]
         assert [proposal.command for each in given for proposal in each.proposals] == [create("s")]
@@ -127,25 +127,25 @@ def test_a_majority_without_room_refuses_what_only_takes_room(caplog: pytest.Log
     async def main() -> None:
         driver, followers = await leading()
         way = making_way(driver)
-        await driver.propose(create("s"), 1)
+        await driver.group.propose(create("s"), 1)
         await look(driver, 500)
         followers.rooms = {NEXT: Room.LOW}
         await asyncio.sleep(1)
-        await driver.propose(append("s"), 1)
+        await driver.group.propose(append("s"), 1)
         followers.rooms = {NEXT: Room.LOW, OTHER: Room.NONE}
         await asyncio.sleep(1)
-        way.look()
+        way.check()
         with pytest.raises(StorageFull):
-            driver.propose(append("s"), 1)
-        assert driver.admission.refuses(append("s"), 1) is Reason.FULL
-        await driver.propose(create("s"), 1)
-        await driver.propose(Delete("s"), 1)
-        await driver.barrier()
+            driver.group.propose(append("s"), 1)
+        assert driver.admission.check_forwarded(append("s"), 1) is Reason.FULL
+        await driver.group.propose(create("s"), 1)
+        await driver.group.propose(Delete("s"), 1)
+        await driver.group.read_barrier()
         followers.rooms = {NEXT: Room.LOW}
         await asyncio.sleep(1)
-        way.look()
-        await driver.propose(create("s"), 1)
-        assert [record.getMessage() for record in caplog.records if record.name.endswith("making_way")] == [
+        way.check()
+        await driver.group.propose(create("s"), 1)
+        assert [record.getMessage() for record in caplog.records if record.name.endswith("leader_transfer")] == [
             "the disks of too many other members are almost full: appends and new streams get 507",
             "enough members have room again: appends are taken",
         ]
@@ -178,7 +178,7 @@ def test_a_follower_that_takes_nothing_says_so_once_and_tells_its_leader(caplog:
         await settle()
         assert driver.replica.group.core.log.last == before + 1
         await looks(way)
-        assert [record.getMessage() for record in caplog.records if record.name.endswith("making_way")] == [
+        assert [record.getMessage() for record in caplog.records if record.name.endswith("leader_transfer")] == [
             "the disk is full: entries of the leader are not taken; what is here is shown",
             "there is room: entries of the leader are taken",
         ]

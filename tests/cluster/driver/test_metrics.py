@@ -58,7 +58,7 @@ def test_a_leader_shows_how_far_behind_each_follower_is() -> None:
         others.leave(OTHER)
         await asyncio.sleep(10)
         for number in range(3):
-            driver.propose(create(f"s{number}"), 10)
+            driver.group.propose(create(f"s{number}"), 10)
             await asyncio.sleep(1)
         found = scrape(metrics)
         assert [found[f"raft_follower_lag_entries{{peer={peer}}}"] for peer in (NEXT, OTHER)] == [0, 3]
@@ -79,7 +79,7 @@ def test_what_happens_is_counted() -> None:
             SnapshotInstalled(NodeId("n3"), last),
             Differs(Index(64), NodeId("n3")),
         ):
-            for watch in world.driver.watchers:
+            for watch in world.driver._ready_loop._listeners:
                 watch(event)
         expected = {
             "leader_changes": 2,

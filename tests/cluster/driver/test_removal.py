@@ -13,7 +13,7 @@ from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.driver.removal import STEPS_ASIDE
+from durable_streams_cluster.driver.removal import REMOVED
 from durable_streams_cluster.raft import Entry, EntryId, EntryKind, Member, Membership, Remove
 from durable_streams_cluster.raft.membership import encode
 from durable_streams_cluster.raft.messages import NOTHING, AppendEntries, Heartbeat, entry_crc
@@ -24,7 +24,7 @@ from durable_streams_cluster.streams.commands import Delete
 from tests.cluster.membership.harness import N1, N2, N3, place
 from tests.cluster.transport.harness import run
 from tests.support.fake_followers import HERE, NEXT, OTHER, Followers, leading, one_of
-from tests.support.virtual_time_node import StallingKv, settle, simulate, started
+from tests.support.virtual_time_node import StallingKv, settle, simulate, start_driver, started
 
 THREE = Membership((Member(HERE, 1), Member(NEXT), Member(OTHER)))
 TERM = Term(1)
@@ -38,7 +38,7 @@ def membership(index: int, members: Membership) -> Entry:
 async def following(kv: StallingKv | None = None) -> tuple[Driver, Followers]:
     """The first of three, led by the next one, and no longer than that is heard."""
     driver, others = one_of(THREE, kv)
-    await driver.start()
+    await start_driver(driver)
     others.deliver(NEXT, Heartbeat(TERM, Index(0), 0))
     await settle()
     assert driver.replica.group.core.leader == NEXT
@@ -64,20 +64,20 @@ def got(answer: Answer) -> list[object]:
 def test_what_waits_for_a_leader_is_sent_elsewhere_at_once() -> None:
     async def main() -> None:
         driver, _ = one_of(THREE)
-        await driver.start()
-        reading = asyncio.ensure_future(driver.barrier())
-        writing = driver.propose(Delete("s"), 100)
+        await start_driver(driver)
+        reading = asyncio.ensure_future(driver.group.read_barrier())
+        writing = driver.group.propose(Delete("s"), 100)
         await settle()
         assert not reading.done()
         assert got(writing) == []
-        driver.removal.told("n2")
+        driver.mark_removed("n2")
         (error,) = got(writing)
         assert isinstance(error, Unavailable)
-        assert await refused_with(reading) == str(error) == STEPS_ASIDE
+        assert await refused_with(reading) == str(error) == REMOVED
         assert (driver.admission.waiting, driver.admission.inflight_bytes) == (0, 0)
-        assert await refused_with(driver.barrier()) == STEPS_ASIDE
+        assert await refused_with(driver.group.read_barrier()) == REMOVED
         with pytest.raises(Unavailable, match="this node was removed from its cluster"):
-            driver.propose(Delete("s"), 100)
+            driver.group.propose(Delete("s"), 100)
         driver.close()
 
     simulate(main)
@@ -86,10 +86,10 @@ def test_what_waits_for_a_leader_is_sent_elsewhere_at_once() -> None:
 def test_what_a_leader_was_given_may_be_stored_and_nobody_hears_that_it_is_not() -> None:
     async def main() -> None:
         driver, others = await following()
-        writing = driver.propose(Delete("s"), 100)
+        writing = driver.group.propose(Delete("s"), 100)
         await settle()
         assert forwarded(others) == 1
-        driver.removal.told("n2")
+        driver.mark_removed("n2")
         for peer in (NEXT, OTHER):
             others.leave(peer)
         await asyncio.sleep(Limits().proposal_timeout_s - 1)
@@ -107,12 +107,12 @@ def test_what_a_leader_was_given_may_be_stored_and_nobody_hears_that_it_is_not()
 def test_its_end_waits_for_nobody() -> None:
     async def main() -> None:
         driver, others = await following()
-        writing = driver.propose(Delete("s"), 100)
+        writing = driver.group.propose(Delete("s"), 100)
         await settle()
         assert forwarded(others) == 1
-        driver.removal.told("n2")
+        driver.mark_removed("n2")
         began = asyncio.get_running_loop().time()
-        driver.removal.end()
+        driver.begin_shutdown()
         (error,) = got(writing)
         assert isinstance(error, OutcomeUnknown)
         await driver.drain()
@@ -125,15 +125,15 @@ def test_its_end_waits_for_nobody() -> None:
 def test_who_is_told_while_it_ends_waits_no_longer() -> None:
     async def main() -> None:
         driver, others = await following()
-        writing = driver.propose(Delete("s"), 100)
+        writing = driver.group.propose(Delete("s"), 100)
         await settle()
         assert forwarded(others) == 1
-        driver.removal.end()
+        driver.begin_shutdown()
         ending = asyncio.ensure_future(driver.drain())
         await settle()
         assert got(writing) == [], "a member waits for its leader"
         assert not ending.done()
-        driver.removal.told("n2")
+        driver.mark_removed("n2")
         (error,) = got(writing)
         assert isinstance(error, OutcomeUnknown)
         await settle()
@@ -146,8 +146,8 @@ def test_who_is_told_while_it_ends_waits_no_longer() -> None:
 def test_one_that_led_hands_over_to_nobody() -> None:
     async def main() -> None:
         driver, followers = await leading()
-        driver.removal.told("n2")
-        assert not await driver.hand_over.run()
+        driver.mark_removed("n2")
+        assert not await driver.transfer_leadership()
         assert followers.told == []
         driver.close()
 
@@ -162,19 +162,21 @@ def test_its_own_log_says_so_once_that_is_committed_and_again_at_the_next_start(
         others.deliver(NEXT, AppendEntries(TERM, NOTHING, (membership(1, THREE), membership(2, left)), Index(1)))
         await settle()
         assert driver.replica.group.core.membership == left
-        assert not driver.removal.known, "it may yet be taken back"
-        assert driver.removal.text == ""
+        assert not driver.status().removal_notice, "it may yet be taken back"
+        assert driver.status().removal_notice == ""
         others.deliver(NEXT, AppendEntries(TERM, EntryId(TERM, Index(2)), (), Index(2)))
         await settle()
-        assert driver.removal.text.startswith("removed from the cluster, as its own log says; its data is kept")
+        assert driver.status().removal_notice.startswith(
+            "removed from the cluster, as its own log says; its data is kept"
+        )
         driver.close()
 
         again, _ = one_of(THREE, kv)
-        starting = asyncio.ensure_future(again.start())
+        starting = asyncio.ensure_future(start_driver(again))
         await settle()
-        assert again.removal.known
+        assert again.status().removal_notice
         assert starting.done()
-        serving = asyncio.ensure_future(again.is_served())
+        serving = asyncio.ensure_future(again.wait_until_serving())
         await asyncio.sleep(60)
         assert not serving.done(), "it is never served again, and its process goes on"
         serving.cancel()
@@ -190,7 +192,7 @@ def test_the_removal_of_another_one_is_nothing_to_it() -> None:
         others.deliver(NEXT, AppendEntries(TERM, NOTHING, (membership(1, left),), Index(1)))
         await settle()
         assert driver.replica.group.core.applied_membership == left
-        assert not driver.removal.known
+        assert not driver.status().removal_notice
         driver.close()
 
     simulate(main)
@@ -205,11 +207,11 @@ def test_its_live_reads_end() -> None:
             nonlocal ended
             ended += 1
 
-        jobs = Jobs(world.driver, world.streams, world.clock, world.metrics, end_live_reads=end)
+        jobs = Jobs(world.driver.group, world.streams, end_live_reads=end)
         chores = asyncio.ensure_future(jobs.run())
         await asyncio.sleep(3)
         assert ended == 0
-        world.driver.removal.told("n2")
+        world.driver.mark_removed("n2")
         await asyncio.sleep(2)
         assert ended
         chores.cancel()
@@ -220,15 +222,14 @@ def test_its_live_reads_end() -> None:
 def test_operators_are_told_once_and_what_to_do(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         driver, _ = one_of(THREE)
-        driver.removal.data_dir = "/somewhere"
         with caplog.at_level(logging.WARNING):
             for by in ("n2", "n3", "n2"):
-                driver.removal.told(by)
+                driver.mark_removed(by)
         text = (
             "removed from the cluster, as n2 says; its data is kept. Next step: stop this node; to let it join again, "
             "empty /somewhere and start it with --join"
         )
-        assert driver.removal.text == text
+        assert driver.status().removal_notice == text
         assert [record.message for record in caplog.records] == [f"this node was {text}"]
         driver.close()
 
@@ -240,9 +241,9 @@ def test_a_peer_says_so_and_whoever_asks_for_a_change_hears_of_it() -> None:
         async with place(None) as made:
             assert "ask again in a moment" in (await made.change(Remove(N2))).text
             made.node.peers._told_removed(N3)
-            assert made.driver.removal.by == [NodeId("n3")]
+            assert made.driver.removed_by == [NodeId("n3")]
             assert (await made.change(Remove(N1))).text == "removed, says n3"
         made.node.peers._told_removed(N2)
-        assert made.driver.removal.by == [N3], "what comes after its end is not heard"
+        assert made.driver.removed_by == [N3], "what comes after its end is not heard"
 
     run(play())

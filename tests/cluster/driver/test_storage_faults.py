@@ -11,7 +11,7 @@ from durable_streams_cluster.common.errors import OutcomeUnknown, StorageError, 
 from durable_streams_cluster.common.ids import Index
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver import driver as driver_module
-from durable_streams_cluster.service import background as jobs_module
+from durable_streams_cluster.driver.ready_loop import STALL_RETRY_S
 from durable_streams_cluster.storage.kv import Family
 from durable_streams_cluster.streams.commands import Append, Delete
 from tests.support.virtual_time_node import (
@@ -118,11 +118,11 @@ def test_a_window_ends_although_an_idle_node_is_killed_again_and_again() -> None
         await world.streams.create(create("s", ttl_s=60))
         for _ in range(9):
             chores = asyncio.ensure_future(background_tasks(world).run())
-            await asyncio.sleep(jobs_module.STAMP_S + 2)
+            await asyncio.sleep(driver_module.RECORD_TIME_INTERVAL_S + 2)
             chores.cancel()
             await settle()
             world = await started(kv)
-        await asyncio.sleep(driver_module.STALL_RETRY_S + 2)
+        await asyncio.sleep(STALL_RETRY_S + 2)
         assert not await alive(world, "s")
 
     simulate(main)
@@ -132,7 +132,7 @@ def test_no_time_is_kept_while_nothing_counts_on_it() -> None:
     async def entries(world: World) -> Index:
         before = world.group.core.log.last
         await asyncio.sleep(30)
-        world.driver.stamp()
+        world.driver._ready_loop.record_time()
         await settle()
         return Index(world.group.core.log.last - before)
 

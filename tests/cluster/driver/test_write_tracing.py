@@ -5,7 +5,6 @@ from typing import Any
 import pytest
 from opentelemetry.trace import SpanKind
 
-from durable_streams_cluster.driver.write_tracing import Steps
 from durable_streams_cluster.replica.group import Group
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.grpc_api.harness import append as request
@@ -20,8 +19,8 @@ STEPS = ["propose", "replicate", "sync", "apply"]
 
 
 async def traced() -> tuple[World, Kept]:
-    world, kept = await started(), Kept()
-    world.driver.steps = Steps(world.group, kept.traces)
+    kept = Kept()
+    world = await started(traces=kept.traces)
     await world.streams.create(create("s"))
     return world, kept
 
@@ -94,9 +93,10 @@ def test_what_is_answered_is_let_go_while_others_wait(monkeypatch: pytest.Monkey
         with kept.traces.below(PARENT):
             for _ in range(3):
                 await world.streams.append(append("s"))
-        assert world.driver.steps is not None
-        world.driver.steps.look()
-        assert not world.driver.steps._proposed
+        tracer = world.driver.group._tracer
+        assert tracer is not None
+        tracer.after_step()
+        assert not tracer._proposed
 
     simulate(main)
 
@@ -105,7 +105,6 @@ def test_a_trace_goes_on_over_grpc() -> None:
     async def play() -> None:
         kept = Kept()
         async with served(traces=kept.traces) as one:
-            one.world.driver.steps = Steps(one.world.group, kept.traces)
             await one.create()
             call = one.stub.Write()
             asked = [request(1, b"a"), request(2, b"b")]

@@ -102,9 +102,9 @@ async def served(
     **overrides: Any,
 ) -> AsyncIterator[Served]:
     """``certificates``: of the listener, which the stub does not speak with then."""
-    world = await started(limits=limits)
+    world = await started(limits=limits, traces=traces)
     if guard is not None:
-        world.streams = LocalStreams(world.driver, limits, guard=guard)
+        world.replace_streams(LocalStreams(world.driver.group, limits, guard=guard))
     calls = handlers_for(world, traces) if joined else unjoined_handlers()
     listener = grpc_server(
         authenticator=guard,

@@ -30,7 +30,7 @@ class Guarded:
     def __init__(self, world: World, policy: str = POLICY) -> None:
         self.world = world
         self.guard = Guard(parse(policy), Keys(nothing, world.clock), world.clock)
-        world.streams = LocalStreams(world.driver, world.limits, guard=self.guard)
+        world.replace_streams(LocalStreams(world.driver.group, world.limits, guard=self.guard))
         self.app = GatewayApp(world.streams, world.limits, world.clock, Random(1), Metrics(), self.guard)
 
     def begin(self, request: str, scope: str | None = None, **claims: object) -> Exchange:

@@ -33,7 +33,7 @@ async def gone(world: World, *readers: Exchange) -> None:
     for reader in readers:
         reader.leave()
         await reader.finish()
-    assert world.driver.tails.paths == []
+    assert world.driver.group.notifier.paths == []
 
 
 def test_what_comes_is_read_once_and_pushed_to_each() -> None:
@@ -182,7 +182,7 @@ def test_the_end_of_the_stream_ends_all(last: str) -> None:
         for reader in readers:
             assert reader.done
             assert (data(reader), control(reader)["streamClosed"]) == ("one" + last, True)
-        assert world.driver.tails.paths == []
+        assert world.driver.group.notifier.paths == []
 
     simulate(main)
 
@@ -302,7 +302,7 @@ def test_readers_of_a_busy_stream_read_nothing_by_themselves_until_their_time_is
         await asyncio.sleep(1.5 * step_s)
         assert all(reader.ended for reader in readers)
         assert {data(reader) for reader in readers} == {"one" + appends * "."}
-        assert world.driver.tails.paths == []
+        assert world.driver.group.notifier.paths == []
 
     simulate(main)
 

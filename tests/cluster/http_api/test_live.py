@@ -5,7 +5,7 @@ from typing import Any
 
 from durable_streams_cluster.api.interface import From
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.service.background import ALONE_TICKS
+from durable_streams_cluster.driver.handle import CUT_OFF_TICKS
 from durable_streams_cluster.streams.offsets import Offset
 from tests.regression.asking import close, control, data, long_poll, post, put, said, sse
 from tests.support.asgi import Exchange
@@ -81,11 +81,11 @@ def test_a_node_that_is_alone_ends_no_live_reads() -> None:
 def test_a_node_without_a_leader_ends_its_live_reads() -> None:
     async def main() -> None:
         world, chores, stream, poll = await watched()
-        world.group.leaderless_ticks = ALONE_TICKS - 1
+        world.group.leaderless_ticks = CUT_OFF_TICKS - 1
         await asyncio.sleep(2)
         assert not stream.done
         assert not poll.done
-        world.group.leaderless_ticks = ALONE_TICKS
+        world.group.leaderless_ticks = CUT_OFF_TICKS
         await asyncio.sleep(2)
         assert stream.done
         assert control(stream)["streamNextOffset"]

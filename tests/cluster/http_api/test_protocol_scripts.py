@@ -127,7 +127,7 @@ class Client:
     async def do_trim(self, command: Command) -> str:
         path = command.word()
         ref = self._world.group.store.committed.find(path)
-        outcome = await self._world.driver.propose(Trim(path, ref.id, int(command.word())), 1)
+        outcome = await self._world.driver.group.propose(Trim(path, ref.id, int(command.word())), 1)
         return type(outcome).__name__
 
     async def do_drain(self, _: Command) -> str:

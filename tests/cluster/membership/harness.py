@@ -20,7 +20,6 @@ from durable_streams_cluster.raft import (
 )
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.replica.conf_change import MembershipApplied, Result, Wish
-from durable_streams_cluster.replica.feature_level import Levels
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport.peers import Handlers, Identity, Peers
@@ -42,50 +41,42 @@ class Core:
         self.lives = Lives()
 
 
-class Removal:
-    """Remembers who said that the node was removed."""
-
-    def __init__(self) -> None:
-        self.by: list[str] = []
-
-    def told(self, by: str) -> None:
-        self.by.append(by)
-
-    @property
-    def text(self) -> str:
-        return f"removed, says {self.by[0]}" if self.by else ""
-
-
 class Driver:
     """Remembers the changes it is asked for."""
 
     def __init__(self, leader: NodeId | None) -> None:
         self.core = Core(leader)
-        self.begun = BEGUN
+        self.startup_state = BEGUN
+        self.identity = SimpleNamespace(max_feature_level=FEATURE_LEVEL)
         self.failures: list[BaseException] = []
-        self.transport: Any = None
         self.watchers: list[Callable[[object], None]] = []
+        self.subscribe = self.watchers.append
+        self.removed_by: list[str] = []
+        self.mark_removed = self.removed_by.append
         self.wishes: list[Wish] = []
         self.told: list[Callable[[Result], None]] = []
         self.handed: list[NodeId | None] = []
         self.takes_over = True
-        self.hand_over = self
-        self.removal = Removal()
-        self.replica = SimpleNamespace(group=self)
-        self.place = SimpleNamespace(level=FEATURE_LEVEL)
-        self.levels = Levels(FEATURE_LEVEL)
         self.asked = asyncio.Event()
 
-    @property
-    def leads(self) -> bool:
-        return self.core.leader == N1
+    def status(self) -> Any:
+        return SimpleNamespace(
+            is_leader=self.core.leader == N1,
+            leader=self.core.leader,
+            membership=self.core.membership,
+            removed_instances=self.core.applied_membership.removed,
+            removal_notice=f"removed, says {self.removed_by[0]}" if self.removed_by else "",
+        )
 
-    def change(self, wish: Wish, told: Callable[[Result], None]) -> None:
+    def check_peer(self, node: NodeId, *, instance_id: int, startup_state: Begun, feature_level: int) -> str | None:
+        return self.core.lives.objection(node, instance_id, startup_state)
+
+    def change_membership(self, wish: Wish, told: Callable[[Result], None]) -> None:
         self.wishes.append(wish)
         self.told.append(told)
         self.asked.set()
 
-    async def run(self, to: NodeId | None) -> bool:
+    async def transfer_leadership(self, to: NodeId | None = None) -> bool:
         self.handed.append(to)
         return self.takes_over
 

@@ -7,7 +7,7 @@ import pytest
 from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.raft import Heartbeat, Member, Membership
 from tests.support.fake_followers import HERE, NEXT, OTHER, one_of
-from tests.support.virtual_time_node import settle, simulate
+from tests.support.virtual_time_node import settle, simulate, start_driver
 
 THREE = Membership((Member(HERE, 1, voter=True), Member(NEXT, 2, voter=True), Member(OTHER, 3, voter=True)))
 
@@ -17,7 +17,7 @@ def test_its_vote_is_not_counted(next_: int, other: int, *, elected: bool) -> No
     async def main() -> None:
         driver, followers = one_of(THREE)
         followers.incarnations = {NEXT: next_, OTHER: other}
-        await driver.start()
+        await start_driver(driver)
         await asyncio.sleep(20)
         assert driver.replica.group.leads is elected
         driver.close()
@@ -32,7 +32,7 @@ def test_who_learns_late_that_it_took_the_members_place_is_led_by_it() -> None:
         driver, others = one_of(THREE)
         others.gone = {NEXT, OTHER}
         others.incarnations = {NEXT: 22}
-        await driver.start()
+        await start_driver(driver)
         others.deliver(NEXT, Heartbeat(Term(7), Index(0), 0))
         await settle()
         assert (driver.replica.group.core.leader, driver.replica.group.core.term) == (NEXT, 7)

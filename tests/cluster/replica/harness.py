@@ -8,7 +8,7 @@ from durable_streams_cluster.replica import log_compaction
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.conf_change import Result
 from durable_streams_cluster.replica.effects import Effects
-from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.codecs import decode_entry, decode_proposals
@@ -33,9 +33,15 @@ def of_group(
     kv: KvView, now: Now, name: str, voters: tuple[str, ...], directory: int = 0, level: int = FEATURE_LEVEL
 ) -> Replica:
     """A replica in a new life; of several, the first stands first. ``level``: that of its build."""
-    place = Place(NodeId(name), Membership.of(*voters), next(_lives), directory=directory, level=level)
+    identity = ReplicaIdentity(
+        node=NodeId(name),
+        initial_membership=Membership.of(*voters),
+        run_id=next(_lives),
+        instance_id=directory,
+        max_feature_level=level,
+    )
     settings = Settings(cache_bytes=min(Settings().cache_bytes, log_compaction.KEPT_LOG_BYTES))
-    return Replica(place, kv, now, random=lambda below: (int(name[1:]) - 1) * 3 % below, settings=settings)
+    return Replica(identity, kv, now, random=lambda below: (int(name[1:]) - 1) * 3 % below, settings=settings)
 
 
 class Node:

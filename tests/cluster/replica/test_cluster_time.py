@@ -4,7 +4,7 @@ from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import Membership
 from durable_streams_cluster.raft.messages import Heartbeat
 from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.memory import MemoryKv
 
@@ -16,7 +16,9 @@ class Follower:
     def __init__(self) -> None:
         members = Membership.of(LEADER, HERE, "n3")
         self.kv = MemoryKv()
-        self.replica = Replica(Place(HERE, members, 9), self.kv, Now(0, 0), random=lambda _: 0)
+        self.replica = Replica(
+            ReplicaIdentity(node=HERE, initial_membership=members, run_id=9), self.kv, Now(0, 0), random=lambda _: 0
+        )
 
     def hears(self, cluster_ms: int, steady_ms: int) -> None:
         self.replica.deliver(LEADER, [Heartbeat(Term(1), Index(0), 0, cluster_ms)])

@@ -18,7 +18,7 @@ from durable_streams_cluster.replica.conf_change import (
 )
 from durable_streams_cluster.replica.feature_level import LevelApplied
 from durable_streams_cluster.replica.group import Group
-from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.messages import SnapshotChunk
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled
 from durable_streams_cluster.storage.memory import MemoryKv
@@ -207,12 +207,12 @@ def test_a_new_leader_counts_on_nobody_from_whom_it_has_not_heard() -> None:
     trio = Trio().boot()
     first = trio.leader.replica.group
     second = next(NodeId(name) for name, node in trio.nodes.items() if node.replica.group is not first)
-    gone = next(name for name, node in trio.nodes.items() if name not in (first.place.node, second))
+    gone = next(name for name, node in trio.nodes.items() if name not in (first.identity.node, second))
     trio.cut = {gone}
     first.transfer_to(second)
     trio.settle()
     assert trio.leader is trio.nodes[second]
-    token = trio.ask(Remove(first.place.node))
+    token = trio.ask(Remove(first.identity.node))
     trio.tick(PATIENCE_TICKS + 1)
     assert trio.leader.changes[token] is Objection.QUORUM
 
@@ -338,6 +338,8 @@ def test_who_is_removed_is_sent_no_snapshot_any_more(monkeypatch: pytest.MonkeyP
 @pytest.mark.parametrize(("directory", "itself"), [(7, True), (8, False)])
 def test_another_directory_under_the_name_of_the_only_member_is_not_by_itself(directory: int, *, itself: bool) -> None:
     """It comes to that membership on its way through the log: others are, and it needs its ticks to hear them."""
-    place = Place(N1, Membership((Member(N1, 7),)), 1, directory=directory)
-    group = Group(1, place, MemoryKv(), Now(0, 0), random=lambda _: 0)
+    identity = ReplicaIdentity(
+        node=N1, initial_membership=Membership((Member(N1, 7),)), run_id=1, instance_id=directory
+    )
+    group = Group(1, identity, MemoryKv(), Now(0, 0), random=lambda _: 0)
     assert (group.by_itself, group.alone) == (itself, itself)

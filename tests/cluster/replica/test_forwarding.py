@@ -10,7 +10,7 @@ from durable_streams_cluster.replica import proposer
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.forwarding import BYTES_PER_TICK, GIVE_AGAIN_TICKS
-from durable_streams_cluster.replica.identity import Place
+from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.messages import AskRead, Forward, ReadAnswer, Reason, Refused
 from durable_streams_cluster.replica.read_barrier import Barrier, Barriers
 from durable_streams_cluster.replica.replica import Replica
@@ -30,7 +30,9 @@ class Follower:
     def __init__(self, life: int = 9) -> None:
         self.kv = MemoryKv()
         members = Membership.of(LEADER, HERE, "n3")
-        self.replica = Replica(Place(HERE, members, life), self.kv, Now(0, 0), random=lambda _: 0)
+        self.replica = Replica(
+            ReplicaIdentity(node=HERE, initial_membership=members, run_id=life), self.kv, Now(0, 0), random=lambda _: 0
+        )
         self.last = EntryId(Term(0), Index(0))
         self.leader_has = Index(0)
         self.replica.deliver(LEADER, [Heartbeat(TERM, Index(0), 0)])
@@ -150,7 +152,7 @@ def test_writes_keep_their_order_while_a_leader_tries_to_hand_over() -> None:
     leader.steady_ms += 50
     leader.replica.tick()
     assert leader.replica.group.core.may_propose
-    trio._send(leader.replica.group.place.node, answer)
+    trio._send(leader.replica.group.identity.node, answer)
     trio.tick(3)
     assert writer.content("s") == b"first,second,"
 

@@ -65,7 +65,7 @@ def test_a_sender_holds_the_log_that_the_follower_will_want() -> None:
     for _ in range(100):
         trio.done(append("kept", BODY))
     trio.passes = lambda sender, to, message: True
-    trio.nodes["n3"].replica.deliver(trio.leader.replica.group.place.node, stuck)
+    trio.nodes["n3"].replica.deliver(trio.leader.replica.group.identity.node, stuck)
     trio.tick(20)
     assert trio.saw(SnapshotInstalled) == ["n3"], "one was enough"
     agree(trio)
@@ -78,7 +78,7 @@ def test_what_is_appended_while_a_snapshot_travels_is_held_up_to_its_size(monkey
     stuck = without_its_end(trio)
     for _ in range(300):
         trio.done(append("kept", BODY))
-    trio.nodes["n3"].replica.deliver(trio.leader.replica.group.place.node, stuck)
+    trio.nodes["n3"].replica.deliver(trio.leader.replica.group.identity.node, stuck)
     trio.tick(20)
     assert trio.saw(SnapshotInstalled) == ["n3"], "one was enough"
     for _ in range(100):
@@ -107,7 +107,7 @@ def test_a_snapshot_takes_its_time_while_somebody_waits_at_who_gets_it() -> None
     trio.tick(GIVE_AGAIN_TICKS + 10)
     trio.passes = lambda sender, to, message: True
     assert len(stuck) == 1
-    trio.nodes["n3"].replica.deliver(trio.leader.replica.group.place.node, stuck)
+    trio.nodes["n3"].replica.deliver(trio.leader.replica.group.identity.node, stuck)
     trio.settle()
     assert trio.saw(SnapshotInstalled) == ["n3"], "one was enough"
     agree(trio)
@@ -190,7 +190,7 @@ def test_a_node_that_dies_while_a_snapshot_arrives_shows_what_it_did_and_gets_an
     assert trio.nodes["n3"].content("kept") == b"first"
     trio.passes = lambda sender, to, message: True
     for node in trio.nodes.values():
-        node.replica.lost(trio.nodes["n3"].replica.group.place.node)
+        node.replica.lost(trio.nodes["n3"].replica.group.identity.node)
     trio.tick(20)
     assert trio.saw(SnapshotInstalled) == ["n3"]
     agree(trio)
@@ -209,14 +209,14 @@ def test_a_node_that_dies_after_an_install_goes_on_from_it() -> None:
 
 def test_another_leader_in_the_middle_sends_its_own() -> None:
     trio = lagging(600)
-    first = trio.leader.replica.group.place.node
+    first = trio.leader.replica.group.identity.node
     trio.passes = lambda sender, to, message: not (isinstance(message, SnapshotChunk) and message.number > 1)
     trio.cut.clear()
     trio.tick(3)
     trio.passes = lambda sender, to, message: True
     trio.cut.add(first)
     trio.tick(100)
-    assert trio.leader.replica.group.place.node != first
+    assert trio.leader.replica.group.identity.node != first
     assert trio.saw(SnapshotInstalled) == ["n3"]
     trio.cut.clear()
     trio.tick(50)
@@ -231,11 +231,11 @@ def test_pieces_that_come_twice_or_late_change_nothing() -> None:
         if isinstance(message, SnapshotChunk):
             seen.append((sender, message))
             for of, old in seen:
-                trio.nodes[to].replica.deliver(trio.nodes[of].replica.group.place.node, [old])
+                trio.nodes[to].replica.deliver(trio.nodes[of].replica.group.identity.node, [old])
         return (
             not isinstance(message, ChunkTaken)
             or trio.nodes[to].replica.deliver(  # type: ignore[func-returns-value]
-                trio.nodes[sender].replica.group.place.node, [message, message]
+                trio.nodes[sender].replica.group.identity.node, [message, message]
             )
             is None
         )
@@ -306,7 +306,7 @@ def test_a_piece_that_comes_in_the_turn_of_a_new_term_is_swept_all_the_same() ->
     everything(node)
     of = EntryId(term, Index(1))
     again = SnapshotChunk(term, 99, 0, of, ((keys.listing("x", 0), b""),), 0)
-    node.replica.deliver(leader.place.node, [again, RequestVote(Term(term + 1), of, transfer=True)])
+    node.replica.deliver(leader.identity.node, [again, RequestVote(Term(term + 1), of, transfer=True)])
     trio.settle()
     everything(node)
 
@@ -321,7 +321,7 @@ def test_who_leads_first_after_an_install_and_a_restart_knows_that_the_cluster_i
     assert before.replica.group.log.first > before.replica.group.log.last
     trio.nodes["n3"] = node = Node(before.batches, name="n3", voters=("n1", "n2", "n3"), level=FEATURE_LEVEL + 1)
     trio.tick(10)
-    trio.leader.replica.group.transfer_to(node.replica.group.place.node)
+    trio.leader.replica.group.transfer_to(node.replica.group.identity.node)
     trio.settle()
     assert trio.leader is node
     assert node.replica.group.levels.used == FEATURE_LEVEL

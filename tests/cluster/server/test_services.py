@@ -26,6 +26,7 @@ from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport import codec
 from durable_streams_cluster.transport.broadcast import Spreading
+from durable_streams_cluster.transport.interface import Nowhere, Transport
 from durable_streams_cluster.transport.send_queue import Kind
 from tests.cluster.grpc_api.harness import unjoined_handlers
 from tests.support.fake_followers import NEXT, OTHER, Followers
@@ -49,7 +50,7 @@ class Played:
         return True
 
 
-def one_of_three(**limits: float) -> tuple[Serving, HttpServer]:
+def one_of_three(transport: Transport, **limits: float) -> tuple[Serving, HttpServer]:
     """The others are not there."""
     config = Config.load({}, {}, None)
     config = replace(config, limits=replace(config.limits, **limits))
@@ -65,6 +66,7 @@ def one_of_three(**limits: float) -> tuple[Serving, HttpServer]:
         lambda _: None,
         authenticator=None,
         broadcaster=Spreading(),
+        transport=transport,
     )
     http = HttpServer(serving.app, "127.0.0.1", 0, config.limits)
     serving.attach(http)
@@ -85,9 +87,8 @@ async def listening(serving: Serving, http: HttpServer) -> tuple[asyncio.Task[No
     return starting, f"http://127.0.0.1:{http.port}/v1/stream/s"
 
 
-async def following(serving: Serving, http: HttpServer, others: Played) -> tuple[asyncio.Task[None], str]:
+async def following(serving: Serving, http: HttpServer) -> tuple[asyncio.Task[None], str]:
     """The same, and n2 leads: it takes what is given to it."""
-    serving.driver.transport = others
     begun = await listening(serving, http)
     ((_, _, payload),) = codec.pack([Addressed(N1, ONLY_GROUP, Heartbeat(Term(1), Index(0), 0))])
     serving.driver.deliver(N2, 2, payload)
@@ -98,7 +99,7 @@ def test_who_asks_before_there_was_ever_a_leader_is_answered() -> None:
     """A member that started while the others were down held every request for ever: nothing looked at the time."""
 
     async def main() -> None:
-        serving, http = one_of_three(proposal_timeout_s=0.1)
+        serving, http = one_of_three(Nowhere(), proposal_timeout_s=0.1)
         starting, stream = await listening(serving, http)
         async with httpx.AsyncClient(timeout=20) as client:
             for answer in await asyncio.gather(
@@ -120,13 +121,14 @@ def test_one_that_was_removed_ends_before_what_it_gave_to_a_leader_is_known() ->
     """Its clients hear that, and are not cut off: it is never said not to be stored."""
 
     async def main() -> None:
-        (serving, http), others = one_of_three(proposal_timeout_s=600), Played()
+        others = Played()
+        serving, http = one_of_three(others, proposal_timeout_s=600)
         driver = serving.driver
-        starting, stream = await following(serving, http, others)
+        starting, stream = await following(serving, http)
         async with httpx.AsyncClient(timeout=60) as client:
             writing = asyncio.create_task(client.put(stream, headers=TEXT))
             await others.forwarded.wait()
-            driver.removal.told("n3")
+            driver.mark_removed("n3")
             assert (await client.get(stream)).status_code == 503
             assert not writing.done()
             starting.cancel()
@@ -142,9 +144,10 @@ def test_who_waits_for_a_majority_is_told_before_the_end() -> None:
     """A connection that is cut off makes clients send again what may be stored."""
 
     async def main() -> None:
-        (serving, http), others = one_of_three(proposal_timeout_s=600, drain_timeout_s=3), Played()
+        others = Played()
+        serving, http = one_of_three(others, proposal_timeout_s=600, drain_timeout_s=3)
         driver = serving.driver
-        starting, stream = await following(serving, http, others)
+        starting, stream = await following(serving, http)
         async with httpx.AsyncClient(timeout=60) as client:
             writing = asyncio.create_task(client.post(stream, headers=TEXT, content=b"x"))
             await others.forwarded.wait()
@@ -165,6 +168,8 @@ def test_who_waits_for_a_majority_is_told_before_the_end() -> None:
 async def simulated(kv: StallingKv) -> AsyncIterator[Serving]:
     """One of three, and the others are away."""
     config = Config.load({}, {}, None)
+    away = Followers()
+    away.gone = {NEXT, OTHER}
     kept, driver_module.Disk = driver_module.Disk, SimulatedDisk  # type: ignore[misc, assignment]
     try:
         calls = unjoined_handlers()
@@ -178,11 +183,10 @@ async def simulated(kv: StallingKv) -> AsyncIterator[Serving]:
             lambda _: None,
             authenticator=None,
             broadcaster=Spreading(),
+            transport=away,
         )  # type: ignore[arg-type]
     finally:
         driver_module.Disk = kept  # type: ignore[misc]
-    serving.driver.transport = away = Followers()
-    away.gone = {NEXT, OTHER}
     serving.attach(AsyncMock())  # A listener looks its address up in a thread, and time jumps meanwhile.
     start = asyncio.ensure_future(serving.start())
     try:
@@ -235,7 +239,7 @@ def test_an_end_takes_no_longer_than_it_may() -> None:
             front = AsyncMock()
             front.drain.side_effect = asyncio.sleep  # all the time that it is given
             serving.attach(front)
-            serving.driver._quiet = lambda: False  # type: ignore[method-assign]
+            serving.driver._ready_loop._is_idle = lambda: False  # type: ignore[method-assign]
             begun = asyncio.get_running_loop().time()
             await serving.drain()
             assert asyncio.get_running_loop().time() - begun == pytest.approx(10.0 + LEAST_S)

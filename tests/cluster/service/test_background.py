@@ -5,16 +5,13 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
-from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.raft import Membership
 from durable_streams_cluster.raft.messages import Heartbeat, Message
 from durable_streams_cluster.replica.messages import AskRead, PeerMessage, ReadAnswer
 from durable_streams_cluster.service.background import BEHIND_S, Jobs
-from durable_streams_cluster.service.local import LocalStreams
-from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.support import fake_followers
 from tests.support.fake_followers import HERE, NEXT, OTHER, Followers, one_of
-from tests.support.virtual_time_node import SimulatedClock, simulate
+from tests.support.virtual_time_node import simulate, start_driver
 
 TERM = Term(1)
 
@@ -42,13 +39,11 @@ def test_the_live_reads_of_a_node_end_that_is_led_and_stays_behind(monkeypatch: 
     async def main() -> None:
         driver, leader = one_of(Membership.of(HERE, NEXT, OTHER))
         assert isinstance(leader, Leader)
-        await driver.start()
+        streams = await start_driver(driver)
         ended = list[bool]()
         jobs = Jobs(
-            driver,
-            LocalStreams(driver, Limits()),
-            SimulatedClock(),
-            Metrics(),
+            driver.group,
+            streams,
             end_live_reads=lambda: ended.append(True),
         )
         running = [asyncio.ensure_future(each) for each in (jobs.run(), leader.lead())]

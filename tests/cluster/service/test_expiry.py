@@ -166,7 +166,7 @@ def test_reads_of_streams_that_another_node_deleted_are_forgotten() -> None:
         for path in ("gone", "there"):
             await world.streams.create(create(path, ttl_s=100))
             await world.streams.read(path, From.NOW)
-        await world.driver.propose(Delete("gone"), 100)
+        await world.driver.group.propose(Delete("gone"), 100)
         await jobs(world).expire()
         assert len(world.streams.lifetimes._renewed) == 1
 
@@ -293,7 +293,8 @@ def test_windows_of_many_streams_are_begun_anew_together() -> None:
 
     async def main() -> None:
         driver, followers = await leading()
-        streams = LocalStreams(driver, Limits(), Policies({}))
+        streams = LocalStreams(driver.group, Limits(), Policies({}))
+        driver._ready_loop.start(streams.lifetimes)
         paths = [f"s{number}" for number in range(50)]
         await asyncio.gather(*(streams.create(create(path, ttl_s=3600)) for path in paths))
         await asyncio.sleep(400)

@@ -324,7 +324,7 @@ def test_many_watchers_are_woken_in_slices_each_once() -> None:
         woken: list[int] = []
         count = 3 * SLICE + 1
         for number in range(count):
-            world.driver.tails.register("s", number, functools.partial(woken.append, number))
+            world.driver.group.notifier.register("s", number, functools.partial(woken.append, number))
         appended = asyncio.ensure_future(world.streams.append(append("s")))
         steps = [0]
         while len(woken) < count:

@@ -40,7 +40,7 @@ def appended(path: str, body: bytes, **more: object) -> pb.AppendRequest:
 
 
 def account(it: Served, owner: str = ME) -> Account:
-    return it.world.driver.replica.group.store.committed.account(owner)
+    return it.world.driver.group.view.account(owner)
 
 
 async def refused(call: object) -> str:
@@ -87,7 +87,7 @@ async def test_a_gateway_says_for_whom_it_asks() -> None:
             [(gateway, "i alice", "i alice"), (me(), "i alice", ME), (gateway, "", None)]
         ):
             await it.stub.Create(made(str(number), owner=owner), metadata=shown)
-            view = it.world.driver.replica.group.store.committed
+            view = it.world.driver.group.view
             ref = view.find(str(number))
             meta = view.meta(ref) if ref is not None else None
             assert meta is not None

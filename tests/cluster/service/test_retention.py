@@ -24,7 +24,7 @@ from tests.support.virtual_time_node import StallingKv, World, alive, append, co
 async def with_policies(text: str, world: World | None = None) -> World:
     """A node with these policies."""
     world = world or await started()
-    world.streams = LocalStreams(world.driver, world.limits, parse_policies(text))
+    world.replace_streams(LocalStreams(world.driver.group, world.limits, parse_policies(text)))
     return world
 
 
@@ -143,7 +143,7 @@ class Counting:
 
     def __init__(self, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
         self.looks = self.turns = 0
-        view = world.driver.replica.group.store.committed
+        view = world.driver.group.view
         look = view.end_and_time
 
         def counted(ref: StreamRef, position: int) -> tuple[int, int] | None:
@@ -302,7 +302,7 @@ def test_what_cannot_be_proposed_now_is_trimmed_later() -> None:
 def test_without_a_policy_nothing_is_looked_at() -> None:
     async def main() -> None:
         world = await with_policies("tmp/ ttl=5s")
-        idle = Retention(world.driver, parse_policies("tmp/ ttl=5s"))
+        idle = Retention(world.driver.group, parse_policies("tmp/ ttl=5s"))
         idle.grew("tmp/a")
         await idle.round()
         assert not idle._grown

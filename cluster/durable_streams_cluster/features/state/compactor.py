@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from durable_streams_cluster.common.errors import ClusterError, StorageError
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.config.prefix_policies import Policies
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.state.superseded import Void
 from durable_streams_cluster.service.prefix_rewriter import Beginnings
 from durable_streams_cluster.service.scan import PAUSE_S, Changed, Walk, appends, is_there
@@ -99,19 +99,16 @@ class _Beginning:
 class Compaction:
     """Of the streams that a node leads."""
 
-    def __init__(self, driver: Driver, policies: Policies) -> None:
-        self._driver = driver
+    def __init__(self, group: GroupHandle, policies: Policies) -> None:
+        self._group = group
         self._policies = policies
-        self._group = driver.replica.group
-        self._view = self._group.store.committed
-        self._beginnings = Beginnings(driver)
+        self._view = self._group.view
+        self._beginnings = Beginnings(group)
         self._walk = Walk(self._view, policies.compacted)
         self._rests: dict[StreamRef, tuple[int, int]] = {}
         """Of streams that are left alone: until they have grown so far (bytes), or it is so late (cluster ms)."""
         self.puzzled = 0
         """So often a stream held what this was not made for."""
-        if policies.compacted:
-            driver.counts_time = True
 
     async def round(self) -> None:
         """Compact those that are due among the next ones."""
@@ -124,7 +121,7 @@ class Compaction:
                 await asyncio.sleep(0)
 
     async def _look_at(self, path: str, ref: StreamRef, meta: StreamMeta) -> None:
-        now_ms = self._group.time.at(self._driver.now())
+        now_ms = self._group.cluster_time_ms()
         grown, until_ms = self._rests.get(ref, (0, 0))
         after = self._policies.of(path).compact_state
         if after is None or not _can_be(meta) or (meta.tail < grown and now_ms < until_ms):

@@ -34,7 +34,7 @@ def validate_events(command: Create | Append, policy: Policy) -> None:
 
 
 def _on_node(context: NodeContext) -> Contribution:
-    compactor = Compaction(context.driver, context.config.policies)
+    compactor = Compaction(context.group, context.config.policies)
     return Contribution(http=[partial(http_routes, context.streams)], leader_tasks=[compactor.round])
 
 

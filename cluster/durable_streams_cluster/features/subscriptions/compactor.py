@@ -9,7 +9,7 @@ import logging
 
 from durable_streams_cluster.common.errors import ClusterError, StorageError
 from durable_streams_cluster.common.limits import KIB
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import model
 from durable_streams_cluster.features.subscriptions.index import Known, Subscribed
 from durable_streams_cluster.service.prefix_rewriter import Beginnings, at_the_end
@@ -25,19 +25,18 @@ log = logging.getLogger(__name__)
 class Abridging:
     """Of one node; it does nothing unless that leads."""
 
-    def __init__(self, driver: Driver, subscribed: Subscribed) -> None:
-        self._driver = driver
-        self._group = driver.replica.group
-        self._view = self._group.store.committed
+    def __init__(self, group: GroupHandle, subscribed: Subscribed) -> None:
+        self._group = group
+        self._view = self._group.view
         self._subscribed = subscribed
-        self._beginnings = Beginnings(driver)
+        self._beginnings = Beginnings(group)
         self._grown: dict[Known, None] = {}
         self._some = asyncio.Event()
 
     def look(self, known: Known) -> None:
         """Something was written to a log."""
         meta = self._view.meta(known.ref)
-        if meta is None or known.made is None or not self._group.can_read:
+        if meta is None or known.made is None or not self._group.is_active_leader:
             return
         done, left = (meta.base.upto, meta.base.size) if meta.base is not None else (0, 0)
         if meta.tail - done >= max(WORTH, left):
@@ -55,7 +54,7 @@ class Abridging:
                 try:
                     await self._abridge(known)
                 except StorageError as error:
-                    self._driver.fail(error)
+                    self._group.fail(error)
                 except (Changed, ClusterError) as error:
                     log.info("%s is not made shorter now: %s", known.log, error)
                     self._beginnings.give_up(known.log, known.ref)
@@ -77,7 +76,7 @@ class Abridging:
         async for ends, _ in appends(self._view, known.ref, meta, end, upto):
             begins, end = end, ends
         if end == upto:
-            now_ms = self._group.time.at(self._driver.now())
+            now_ms = self._group.cluster_time_ms()
             kept = at_the_end(parts, begins, end, b",")
             left = await self._beginnings.write(known.log, known.ref, meta, kept, end, now_ms)
             log.info("%s is shorter: of %d bytes, %d are left", known.log, end, left)

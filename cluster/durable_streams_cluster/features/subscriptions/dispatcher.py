@@ -18,7 +18,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, StorageError
 from durable_streams_cluster.common.ids import Term
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import leases, schemas
 from durable_streams_cluster.features.subscriptions.index import Known
 from durable_streams_cluster.features.subscriptions.leases import Lease, Refused, Wake
@@ -106,7 +106,7 @@ class Waking:
 
     def __init__(
         self,
-        driver: Driver,
+        group: GroupHandle,
         streams: LocalStreams,
         subscriptions: Subscriptions,
         keys: Keyring,
@@ -115,8 +115,7 @@ class Waking:
         random: Random,
         metrics: Metrics,
     ) -> None:
-        self._driver = driver
-        self._group = driver.replica.group
+        self._group = group
         self._streams = streams
         self._subscriptions = subscriptions
         self._subscribed = subscriptions.subscribed
@@ -139,7 +138,7 @@ class Waking:
         """For ever, until cancelled."""
         try:
             while True:
-                term = self._group.core.term if self._group.can_read else None
+                term = self._group.term if self._group.is_active_leader else None
                 if term != self._led:
                     self._led = None
                     if term is not None and await self._knows_all():
@@ -185,7 +184,7 @@ class Waking:
         yield counter("webhooks", "Webhook deliveries, by outcome.", self._webhook_outcomes, "outcome")
 
     def _is_led(self, known: Known) -> bool:
-        leads = self._led is not None and self._group.can_read and self._group.core.term == self._led
+        leads = self._led is not None and self._group.is_active_leader and self._group.term == self._led
         return leads and self._subscribed.by_name.get(known.id) is known
 
     async def _attend(self, known: Known, attended: _Attended) -> None:
@@ -198,7 +197,7 @@ class Waking:
                         return
                     continue
                 except StorageError as error:
-                    self._driver.fail(error)
+                    self._group.fail(error)
                     return
                 except (Refused, ClusterError) as error:
                     log.info("subscription %s waits: %s", known.id, error)
@@ -292,7 +291,7 @@ class Waking:
             try:
                 await self._subscriptions.change(known.id, lambda now: (self._after(now, lease, work, heard), None))
             except StorageError as error:
-                self._driver.fail(error)
+                self._group.fail(error)
                 return
             except (Refused, ClusterError) as error:
                 if isinstance(error, Refused) and error.status == 404:

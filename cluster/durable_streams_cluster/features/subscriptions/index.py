@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.limits import RESERVED
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import model, patterns
 from durable_streams_cluster.features.subscriptions.model import Change, Link, Made, Subscription
 from durable_streams_cluster.features.subscriptions.patterns import Patterns
@@ -56,9 +56,9 @@ class Known(Subscription):
 class Subscribed:
     """See the module."""
 
-    def __init__(self, driver: Driver, streams: LocalStreams) -> None:
-        self._driver = driver
-        self._view = driver.replica.group.store.committed
+    def __init__(self, group: GroupHandle, streams: LocalStreams) -> None:
+        self._group = group
+        self._view = group.view
         self._streams = streams
         self.by_name: dict[str, Known] = {}
         """Also those that are not there yet."""
@@ -76,8 +76,8 @@ class Subscribed:
         self._looked = 0
         self._wakes: Counter[str] = Counter()
         """How many subscriptions tell of their work in a stream."""
-        driver.tails.on_moved.append(self._on_moved)
-        driver.tails.on_all_moved.append(self._on_all_moved)
+        group.notifier.subscribe(self._on_moved)
+        group.notifier.subscribe_to_resets(self._on_all_moved)
 
     def _on_moved(self, path: str) -> None:
         if path.startswith(LOGS) or (self.by_name and not path.startswith(RESERVED)):
@@ -102,7 +102,7 @@ class Subscribed:
             try:
                 await self.learn()
             except StorageError as error:
-                self._driver.fail(error)
+                self._group.fail(error)
             except Exception:  # Whatever is there, it ends no node.
                 log.exception("subscriptions are read anew")
                 await asyncio.sleep(1)

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import OutcomeUnknown
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import leases, model
 from durable_streams_cluster.features.subscriptions.index import LOGS, SLICE, Known, Subscribed, done
 from durable_streams_cluster.features.subscriptions.leases import Lease, Refused
@@ -47,7 +47,7 @@ class Subscriptions:
 
     def __init__(
         self,
-        driver: Driver,
+        group: GroupHandle,
         streams: LocalStreams,
         subscribed: Subscribed,
         clock: Clock,
@@ -56,8 +56,7 @@ class Subscriptions:
     ) -> None:
         """``random`` cannot be guessed. ``public_url``: of streams, if that was said; else as who asks sees them."""
         self._public_url = public_url
-        self._driver = driver
-        self._group = driver.replica.group
+        self._group = group
         self._streams = streams
         self.subscribed = subscribed
         self._clock = clock
@@ -66,7 +65,7 @@ class Subscriptions:
 
     def now_ms(self) -> int:
         """Cluster time."""
-        return self._group.time.at(self._driver.now())
+        return self._group.cluster_time_ms()
 
     def new_wake(self) -> str:
         """The name of a wake."""
@@ -221,7 +220,7 @@ class Subscriptions:
                 offset = offsets.parse(ack.offset)
             except ValueError as error:
                 raise Refused(409, "INVALID_OFFSET", f"{path!r}: {error}") from None
-            place = read.locate(self._group.store.committed, ref, meta, offset)
+            place = read.locate(self._group.view, ref, meta, offset)
             if place in (read.Place.INSIDE, read.Place.BEYOND_TAIL):
                 raise Refused(409, "INVALID_OFFSET", f"{path!r}: no append ends at {offset}")
             link = known.links.get(path)

@@ -7,7 +7,7 @@ from typing import Protocol
 from durable_streams_cluster.api.interface import Controls
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
 from durable_streams_cluster.features.subscriptions import dispatcher
 from durable_streams_cluster.features.subscriptions.compactor import Abridging
@@ -37,7 +37,7 @@ class Subscribing:
 
     def __init__(
         self,
-        driver: Driver,
+        group: GroupHandle,
         streams: LocalStreams,
         hooks: Hooks,
         limits: Limits,
@@ -47,12 +47,12 @@ class Subscribing:
         public_url: str = "",
     ) -> None:
         """``rng`` cannot be guessed; ``public_url``: as of ``Subscriptions``."""
-        subscribed = self.subscribed = Subscribed(driver, streams)
-        subscriptions = Subscriptions(driver, streams, subscribed, clock, rng, public_url)
+        subscribed = self.subscribed = Subscribed(group, streams)
+        subscriptions = Subscriptions(group, streams, subscribed, clock, rng, public_url)
         keys = Keyring(streams, clock.wall_ms, rng.randbytes)
-        waker = dispatcher.Waking(driver, streams, subscriptions, keys, hooks, clock, rng, metrics)
+        waker = dispatcher.Waking(group, streams, subscriptions, keys, hooks, clock, rng, metrics)
         self.controls = Controlling(subscriptions, keys, hooks.may_ask, limits, clock)
-        abridging = Abridging(driver, subscribed)
+        abridging = Abridging(group, subscribed)
         subscribed.on_change.append(abridging.look)
         self.chores: list[Task] = [subscribed.run, waker.run, abridging.run]
         """To be run from the start of the node, each for ever."""
@@ -68,7 +68,7 @@ def _on_node(context: NodeContext) -> Contribution:
     webhooks = Webhooks(config.webhooks)
     url = "" if config.public_url is None else config.public_url + paths.PREFIX[:-1].decode()
     parts = Subscribing(
-        context.driver, context.streams, webhooks, config.limits, context.clock, context.rng, context.metrics, url
+        context.group, context.streams, webhooks, config.limits, context.clock, context.rng, context.metrics, url
     )
     return Contribution(
         http=[partial(http_routes, parts.controls, context.rng)],

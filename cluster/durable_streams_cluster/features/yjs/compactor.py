@@ -10,7 +10,7 @@ import logging
 
 from durable_streams_cluster.common.errors import ClusterError, StorageError, Unavailable
 from durable_streams_cluster.common.limits import MIB
-from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.yjs.merge_process import Merger
 from durable_streams_cluster.features.yjs.paths import BINARY, LOGS, NOTHING
 from durable_streams_cluster.service.prefix_rewriter import Beginnings, at_the_end
@@ -34,13 +34,12 @@ log = logging.getLogger(__name__)
 class Documents:
     """Of the node that leads; one after the other."""
 
-    def __init__(self, driver: Driver, merger: Merger, after: int, most: int) -> None:
+    def __init__(self, group: GroupHandle, merger: Merger, after: int, most: int) -> None:
         """``after``: bytes of updates that are worth it; ``most``: of one that others are merged to."""
-        self._driver = driver
-        self._group = driver.replica.group
-        self._view = self._group.store.committed
+        self._group = group
+        self._view = self._group.view
         self._merger = merger
-        self._beginnings = Beginnings(driver)
+        self._beginnings = Beginnings(group)
         self._after = after
         self._most = most
         self._grown: dict[str, bool] = {}
@@ -50,7 +49,7 @@ class Documents:
         self._some = asyncio.Event()
         self._rests: dict[StreamRef, int] = {}
         """Documents that are left alone until they have grown so far (bytes)."""
-        driver.tails.on_moved.append(self._moved)
+        group.notifier.subscribe(self._moved)
 
     def _moved(self, path: str) -> None:
         """Something was written to a document, perhaps."""
@@ -59,7 +58,7 @@ class Documents:
         self._written.pop(path, None)
         if len(self._written) < REMEMBERED:
             self._written[path] = asyncio.get_running_loop().time()
-        if self._group.can_read:  # The leader does it.
+        if self._group.is_active_leader:  # The leader does it.
             self._grown[path] = False
             self._some.set()
 
@@ -67,7 +66,7 @@ class Documents:
         """Look again at what nobody writes to any more, for ever."""
         while True:
             await asyncio.sleep(CALM_S)
-            leads = self._group.can_read
+            leads = self._group.is_active_leader
             before = asyncio.get_running_loop().time() - (CALM_S if leads else HANDED_ON_S)
             for path in [path for path, written in self._written.items() if written <= before]:
                 del self._written[path]
@@ -85,7 +84,7 @@ class Documents:
                 try:
                     await self._look_at(path, calm=self._grown.pop(path))
                 except StorageError as error:
-                    self._driver.fail(error)
+                    self._group.fail(error)
                 except (Changed, ClusterError) as error:
                     log.info("%s is not merged now: %s", path, error)
                 except Exception:  # Whatever a document holds, it ends no leader.
@@ -107,7 +106,7 @@ class Documents:
         upto = retention.last_begins(self._view, ref, meta)  # The last one of all stays where it is.
         if upto - merged < worth // 2 or (calm and meta.tail - upto > len(NOTHING)):
             # So it must not be much. Once this is stored, the document is looked at again.
-            await self._driver.propose(Append(path, BINARY, NOTHING, False, None, None), COMMAND_BYTES)
+            await self._group.propose(Append(path, BINARY, NOTHING, False, None, None), COMMAND_BYTES)
             return
         await self._merge(path, ref, meta, merged, upto)
 
@@ -132,7 +131,7 @@ class Documents:
             log.warning("%s is not merged: it comes to one update of %d bytes", path, max(map(len, merged)))
             self._rest(ref, 2 * meta.tail)
             return
-        now_ms = self._group.time.at(self._driver.now())
+        now_ms = self._group.cluster_time_ms()
         try:
             left = await self._beginnings.write(path, ref, meta, at_the_end(merged, begins, end), end, now_ms)
         except (Changed, ClusterError):

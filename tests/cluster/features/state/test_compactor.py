@@ -39,14 +39,16 @@ class StateWorld(World):
     def __init__(self, policy: str) -> None:
         super().__init__(StallingKv(), Limits(), SimulatedClock(5_000))
         policies = parse_policies(policy)
-        self.streams = local.LocalStreams(self.driver, self.limits, policies, guard=None, validators=[validate_events])
-        self.compactor = compactor.Compaction(self.driver, policies)
+        self.streams = local.LocalStreams(
+            self.driver.group, self.limits, policies, guard=None, validators=[validate_events]
+        )
+        self.compactor = compactor.Compaction(self.driver.group, policies)
 
 
 def play(main: Callable[[StateWorld], Awaitable[None]], policy: str = "rooms/ compact-state=2KiB") -> None:
     async def run() -> None:
         world = StateWorld(policy)
-        await world.driver.start()
+        await world.driver.start(world.streams.lifetimes)
         await world.streams.create(replace(create(PATH), content_type=JSON))
         await main(world)
 
@@ -350,7 +352,9 @@ def test_a_fork_of_it_is_trimmed_and_read_like_others(monkeypatch: pytest.Monkey
         assert (await world.streams.head("forks/1")).first_offset == page.next  # type: ignore[union-attr]
         reading = asyncio.ensure_future(world.streams.read(PATH, From.START))
         await asyncio.sleep(0)
-        await asyncio.gather(world.driver.propose(Delete("forks/1"), 1), world.driver.propose(Delete(PATH), 1))
+        await asyncio.gather(
+            world.driver.group.propose(Delete("forks/1"), 1), world.driver.group.propose(Delete(PATH), 1)
+        )
         assert isinstance(await reading, Page), "what was begun is read to its end"
 
     play(main, "rooms/ compact-state=2KiB, forks/ retain-age=60s")

@@ -43,7 +43,7 @@ class Office:
         self.answer: Callable[[dict[str, Any]], Awaitable[Answered]] = done
         self._asked = count(100 * seed)
         given = _Hook(self), world.limits, world.clock, Random(seed), world.metrics
-        subscribing = Subscribing(world.driver, world.streams, *given)
+        subscribing = Subscribing(world.driver.group, world.streams, *given)
         self.subscribed, self.controls = subscribing.subscribed, subscribing.controls
         self.running = [asyncio.ensure_future(chore()) for chore in subscribing.chores]
 

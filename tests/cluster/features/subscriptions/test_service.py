@@ -102,7 +102,7 @@ def test_what_is_kept_no_longer_need_not_be_done() -> None:
         await asyncio.sleep(0.2)
         found = office.world.streams.lifetimes.here("a/1")
         assert isinstance(found, tuple)
-        await office.world.driver.propose(Trim("a/1", found[0].id, found[1].tail), 100)
+        await office.world.driver.group.propose(Trim("a/1", found[0].id, found[1].tail), 100)
         assert (await office.ask("claim", body={"worker": "Ada"}))[1]["error"]["code"] == "NO_PENDING_WORK"
         await asyncio.sleep(60)
         assert len(await office.events()) <= 2

@@ -34,7 +34,7 @@ class Room:
     def __init__(self, world: World) -> None:
         self.world = world
         self.merger = Here()
-        self.documents = Documents(world.driver, self.merger, AFTER, 1 << 20)
+        self.documents = Documents(world.driver.group, self.merger, AFTER, 1 << 20)
         self._updates = list[bytes]()
         self.writer = Writer(1, self._updates)
         self._random = Random(1)
@@ -165,9 +165,9 @@ def test_what_a_large_document_has_is_merged_in_parts(monkeypatch: pytest.Monkey
     monkeypatch.setattr(compactor, "AT_A_TIME", 5_000)
 
     async def main(room: Room) -> None:
-        room.world.driver.tails.on_moved.clear()
+        room.world.driver.group.notifier._listeners.clear()
         await room.write(20_000)
-        room.documents = Documents(room.world.driver, room.merger, AFTER, 1 << 20)
+        room.documents = Documents(room.world.driver.group, room.merger, AFTER, 1 << 20)
         running = asyncio.ensure_future(room.documents.run())
         await room.write(10)
         await asyncio.sleep(1)

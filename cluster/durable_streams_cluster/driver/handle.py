@@ -1,0 +1,168 @@
+"""The interface through which services and features use the Raft group."""
+
+import asyncio
+
+from durable_streams_cluster.api.future import Answer
+from durable_streams_cluster.common.errors import ShuttingDown, StorageError, Unavailable
+from durable_streams_cluster.common.ids import NodeId, Term
+from durable_streams_cluster.driver.admission import Admission, NodeReplica
+from durable_streams_cluster.driver.ready_loop import ReadyLoop
+from durable_streams_cluster.driver.removal import Removal
+from durable_streams_cluster.driver.wall_clock import NodeClock
+from durable_streams_cluster.driver.write_tracing import WriteTracer
+from durable_streams_cluster.replica.read_barrier import Barrier
+from durable_streams_cluster.streams.commands import Command
+
+CUT_OFF_TICKS = 300
+"""A node that knows no leader for this long assumes that it is partitioned and that other nodes can serve."""
+_FAILED = "this node has failed and is stopping"
+
+
+class GroupHandle:
+    """Proposals, linearizable reads and leadership state of the Raft group.
+
+    Attributes:
+        view: The committed state on this node. It can be stale unless the caller has awaited ``read_barrier``.
+        notifier: Reports which streams changed in ``view``.
+
+    """
+
+    def __init__(
+        self,
+        *,
+        replica: NodeReplica,
+        ready_loop: ReadyLoop,
+        admission: Admission,
+        removal: Removal,
+        clock: NodeClock,
+        tracer: WriteTracer | None,
+    ) -> None:
+        self.view = replica.group.store.committed
+        self.notifier = ready_loop.notifier
+        self._replica = replica
+        self._ready_loop = ready_loop
+        self._admission = admission
+        self._removal = removal
+        self._clock = clock
+        self._tracer = tracer
+
+    def propose(self, command: Command, size: int) -> Answer:
+        """Propose a command and return the future of its replicated outcome.
+
+        Nothing was proposed if this method raises.
+
+        Args:
+            command: The command to replicate.
+            size: Bytes it holds in memory, counted against ``Limits.max_inflight_bytes``.
+
+        Raises:
+            Overloaded: Too much is in flight, or the store is stalled.
+            StorageFull: The disk is almost full and the command would consume space.
+            ShuttingDown: The node is draining.
+            Unavailable: The node has failed or was removed from the cluster.
+
+        """
+        self._check_available()
+        if self._ready_loop.is_draining:
+            raise ShuttingDown("this node is shutting down")
+        try:
+            self._admission.admit(command, size)
+        except StorageError as error:
+            self.fail(error)
+            raise Unavailable(_FAILED) from error
+        answer = Answer()
+        self._replica.propose(command, (answer, size), self._clock.steady_ms())
+        if self._tracer is not None:
+            self._tracer.trace(command, answer)
+        self._ready_loop.schedule_proposals()
+        return answer
+
+    async def read_barrier(self, path: str | None = None, *, renews: bool = False) -> None:
+        """Wait until ``view`` includes every write that was acknowledged before this call.
+
+        Args:
+            path: The stream to be read, if it has a deadline. The leader first expires it if it is due.
+            renews: Whether the read also restarts that stream's sliding TTL.
+
+        Raises:
+            Unavailable: No leader responded, or this node has failed or was removed.
+
+        """
+        self._check_available()
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._replica.read(Barrier(future, self._clock.steady_ms(), path, renews))
+        self._ready_loop.schedule_reads()
+        await future
+
+    def reserve(self, command: Command, size: int) -> None:
+        """Count a command that is queued for a later ``propose`` against the admission limits.
+
+        The caller must call ``release`` before it proposes or drops the command. Raises as ``Admission.admit`` does.
+        """
+        self._admission.admit(command, size)
+
+    def release(self, size: int) -> None:
+        """Undo one ``reserve`` of ``size`` bytes."""
+        self._admission.release(size)
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node is the leader, as far as it knows."""
+        return self._replica.group.leads
+
+    @property
+    def is_active_leader(self) -> bool:
+        """Whether this node is the leader and ``view`` includes everything committed in earlier terms."""
+        return self._replica.group.can_read
+
+    @property
+    def is_sole_voter(self) -> bool:
+        """Whether this node is the only voter, so that reads need no quorum check."""
+        return self._replica.group.alone
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this node was removed, or has had no leader for so long that clients should go elsewhere."""
+        return self._replica.group.leaderless_ticks >= CUT_OFF_TICKS or self._removal.is_removed
+
+    @property
+    def term(self) -> Term:
+        """The current Raft term."""
+        return self._replica.group.core.term
+
+    @property
+    def leader(self) -> NodeId | None:
+        """The leader of the current term, if known."""
+        return self._replica.group.core.leader
+
+    @property
+    def leader_since_ms(self) -> int:
+        """The cluster time at which this node last became the leader."""
+        return self._replica.group.lead.since_ms
+
+    def cluster_time_ms(self) -> int:
+        """Return the current cluster time, on which TTLs, leases and retention are based."""
+        return self._replica.group.time.at(self._clock.now())
+
+    def wall_ms(self) -> int:
+        """Return Unix time in milliseconds, excluding recent forward jumps (see ``WallClock``)."""
+        return self._clock.now().wall_ms
+
+    def has_clock_skew(self) -> bool:
+        """Return whether the other voters' wall clocks contradict this node's."""
+        core = self._replica.group.core
+        return core.clocks.is_doubted(core.membership.voters, *self._clock.now())
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the node has hit a fatal error and is stopping."""
+        return self._ready_loop.failure is not None
+
+    def fail(self, error: BaseException) -> None:
+        """Stop the node because of a fatal error, such as an unreadable store."""
+        self._ready_loop.fail(error)
+
+    def _check_available(self) -> None:
+        if self._ready_loop.failure is not None:
+            raise Unavailable(_FAILED)
+        self._removal.raise_if_removed()

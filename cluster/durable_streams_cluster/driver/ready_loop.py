@@ -1,0 +1,391 @@
+"""The Ready loop: step the replica and execute its effects in the order that the ``replica`` package requires.
+
+At most one sync and one log entry are in flight (see ``Lead.holds``). Input that arrives meanwhile shares the next
+step's batch. Under load, the latency of a quorum's disks therefore sets the batch size, and an idle node responds after
+a single sync.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from durable_streams_cluster.api.future import finish
+from durable_streams_cluster.common.errors import CorruptData, StorageError
+from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.driver.admission import Admission, NodeEffects, NodeReplica, PendingWrite
+from durable_streams_cluster.driver.disk_io import Disk, StorageMaintenance, SyncScheduler
+from durable_streams_cluster.driver.disk_space import DiskSpace
+from durable_streams_cluster.driver.scheduler import StepScheduler, call_in_slices
+from durable_streams_cluster.driver.wall_clock import NodeClock
+from durable_streams_cluster.driver.write_tracing import WriteTracer
+from durable_streams_cluster.replica.effects import Asked, ReplicaEvent
+from durable_streams_cluster.replica.messages import PeerMessage
+from durable_streams_cluster.replica.notifier import StreamNotifier
+from durable_streams_cluster.storage.kv import Kv, WriteStalled
+from durable_streams_cluster.streams.commands import Command
+from durable_streams_cluster.streams.outcomes import Outcome
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.transport import codec
+from durable_streams_cluster.transport.interface import Transport
+
+log = logging.getLogger(__name__)
+
+MAX_QUEUED_MESSAGES = 1000
+"""Peer messages that are queued while the store is stalled."""
+MAX_EAGER_COMPLETIONS = 64
+"""Up to this many writes are completed before a step's messages are sent."""
+STALL_RETRY_S = 0.005
+STALL_LOG_INTERVAL_MS = 10_000
+"""A disk that cannot keep up stalls many times per second, so the warning is rate-limited."""
+
+
+class LeaderHooks(Protocol):
+    """Decisions about time-based policies that the leader delegates to the service layer."""
+
+    @property
+    def needs_cluster_time(self) -> bool:
+        """Whether a policy, such as retention by age, depends on cluster time even if no stream has a TTL."""
+
+    def prepare(self, command: Command) -> tuple[Command, ...]:
+        """Return the commands to log for ``command``: any expiry that is due, then the command itself."""
+
+    async def before_remote_read(self, *, renewed: Sequence[str], seen: Sequence[str]) -> bool:
+        """Expire or renew the streams that a follower is about to read; return whether the read may proceed."""
+
+
+class ReadyLoop:
+    """The only caller of ``Replica.turn``, and the only writer of the store.
+
+    Other components queue input on the replica and then ask for a step. They learn of results by subscribing to events.
+
+    Attributes:
+        failure: The fatal error that stopped the loop, if any.
+        is_draining: Whether new proposals must be rejected.
+
+    """
+
+    def __init__(
+        self,
+        *,
+        replica: NodeReplica,
+        kv: Kv,
+        disk: Disk,
+        space: DiskSpace,
+        admission: Admission,
+        transport: Transport,
+        clock: NodeClock,
+        metrics: Metrics,
+        tracer: WriteTracer | None,
+        on_fatal: Callable[[BaseException], None],
+    ) -> None:
+        self.notifier = StreamNotifier()
+        self.failure: BaseException | None = None
+        self.is_draining = False
+        self._replica = replica
+        self._kv = kv
+        self._space = space
+        self._admission = admission
+        self._transport = transport
+        self._clock = clock
+        self._metrics = metrics
+        self._tracer = tracer
+        self._on_fatal = on_fatal
+        self._loop = asyncio.get_running_loop()
+        self._steps = StepScheduler(self._loop, self._step)
+        self._syncs = SyncScheduler(
+            kv=kv, disk=disk, clock=clock, metrics=metrics, on_synced=self._on_synced, on_error=self.fail
+        )
+        self._maintenance = StorageMaintenance(kv=kv, disk=disk, space=space, on_error=self.fail)
+        self._listeners: list[Callable[[ReplicaEvent], None]] = []
+        self._hooks: LeaderHooks | None = None
+        """Set only while the loop runs: after ``start`` and before ``stop``."""
+        self._remote_reads: set[asyncio.Task[None]] = set()
+        self._stalled: NodeEffects | None = None
+        """Effects whose batch the store rejected. No step runs until a retry succeeds."""
+        self._stalled_since_ms = 0
+        self._stall_logged_ms = -STALL_LOG_INTERVAL_MS
+        self._wrote_since_idle_sync = False
+        self._idle: asyncio.Future[None] | None = None
+        self._elected: asyncio.Future[None] = self._loop.create_future()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the loop was started and has neither stopped nor failed."""
+        return self._hooks is not None
+
+    def subscribe(self, listener: Callable[[ReplicaEvent], None]) -> None:
+        """Call ``listener`` with every later event."""
+        self._listeners.append(listener)
+
+    def start(self, hooks: LeaderHooks) -> None:
+        """Start running steps. Input that arrived earlier stays queued until the first one."""
+        if self.failure is None:
+            self._hooks = hooks
+        self._replica.group.lead.prepare = hooks.prepare
+        self._replica.group.lead.refuses = self._admission.check_forwarded
+        self._replica.group.intake.room, self._replica.group.intake.spares = self._space.room, self._space.spares
+        self.check_disk()  # Precedes the first sync, and therefore the first request served.
+
+    async def wait_until_elected(self) -> None:
+        """Wait until this node has become the active leader, or raise the error that stopped it."""
+        await self._elected
+        if self.failure is not None:
+            raise self.failure
+
+    async def drain(self, timeout_s: float) -> None:
+        """Reject new proposals and wait at most ``timeout_s`` for those in flight."""
+        self.is_draining = True
+        self.record_time()
+        if not self._is_idle():
+            self._idle = self._loop.create_future()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._idle, timeout_s)
+
+    def stop(self) -> None:
+        """Run no further steps."""
+        self._hooks = None
+
+    def fail(self, error: BaseException) -> None:
+        """Stop after a fatal error. Writes in flight get no response and may or may not be stored."""
+        if self.failure is not None:
+            return
+        self.failure = error if isinstance(error, StorageError) else StorageError(f"{type(error).__name__}: {error}")
+        self.stop()
+        if isinstance(error, CorruptData):  # The remedy depends on the cluster size; the exit message gives it.
+            log.critical("this node cannot go on: %s", error.finding)
+        else:
+            log.critical("this node cannot go on: %s", self.failure, exc_info=error)
+        self._notify_if_idle()
+        finish(self._elected)
+        self._on_fatal(self.failure)
+
+    # Input
+
+    def schedule_step(self) -> None:
+        """Run a step soon. While the store accepts no writes, send only the urgent messages instead."""
+        if self._is_paused:
+            self._send(self._replica.urgent())
+        else:
+            self._steps.soon()
+
+    def schedule_proposals(self) -> None:
+        """Schedule a step for new proposals, unless work in flight will end in a step that they can share."""
+        steps = self._steps
+        if not (steps.is_due or self._syncs.in_flight or (steps.has_deadline and self._replica.holds)):
+            steps.soon()
+
+    def schedule_reads(self) -> None:
+        """Schedule a step for new read barriers."""
+        if not self._steps.is_due:
+            self.schedule_step()
+
+    def deliver(self, sender: NodeId, instance_id: int, messages: list[PeerMessage]) -> None:
+        """Pass a peer's messages to the replica."""
+        if self._stalled is not None and self._replica.group.waiting_messages > MAX_QUEUED_MESSAGES:
+            return  # Bound memory during a stall. To the sender, this is message loss.
+        try:
+            self._replica.deliver(sender, self._replica.believed(sender, instance_id, messages))
+        except Exception as error:  # As in a step, this is a fault of the node and not of the connection.
+            self.fail(error)
+        if not self._try_skip_step():
+            self.schedule_step()
+
+    def record_time(self) -> None:
+        """Append the current cluster time to the log if a TTL or a policy depends on it.
+
+        A restart loses time that is not in the log. On an idle node that restarts repeatedly, no TTL and no retention
+        period would ever end.
+        """
+        if self._hooks is None or self._stalled is not None:
+            return
+        if self._replica.stamp(self._clock.now(), counts=self._hooks.needs_cluster_time):
+            self._steps.soon()
+
+    def abandon_requests(self, before_ms: int, reason: str) -> None:
+        """Fail the reads and writes that have waited since before ``before_ms`` on the monotonic clock."""
+        abandoned = self._replica.give_up(before_ms)
+        if self._stalled is not None and self._stalled_since_ms < before_ms:
+            abandoned.unknown.extend(write for write, _ in self._stalled.completions)
+            self._stalled.completions.clear()
+        self._admission.abandon(abandoned, reason)
+        self._notify_if_idle()
+
+    # Storage upkeep
+
+    def sync_if_idle(self) -> None:
+        """Sync an idle node's last writes, and run a flush that is due although nothing is being written.
+
+        Applied state needs no sync for safety. With one, the next start has nothing to replay, and the durable position
+        is recorded for recovery.
+        """
+        if self._syncs.in_flight or self._stalled is not None or self._admission.waiting or self.failure is not None:
+            return
+        flush = self._kv.flush_due()
+        if flush or self._wrote_since_idle_sync:
+            self._wrote_since_idle_sync = False
+            self._syncs.start(flush=flush)
+
+    def check_disk(self) -> None:
+        """Start a check for background storage errors and free space."""
+        if self.is_running:
+            self._maintenance.check_health()
+
+    def reclaim_space(self) -> None:
+        """Start reclaiming disk space if that is due."""
+        if self.is_running:
+            self._maintenance.reclaim()
+
+    def run_quiesced(self, work: Callable[[], None]) -> None:
+        """See ``SyncScheduler.run_quiesced``."""
+        self._syncs.run_quiesced(work)
+
+    # Steps
+
+    @property
+    def _is_paused(self) -> bool:
+        return self._stalled is not None or self._syncs.blocks_writes
+
+    def _step(self) -> None:
+        hooks = self._hooks
+        if hooks is None or self._is_paused:
+            return
+        try:
+            effects = self._replica.turn(self._clock.now(), syncing=self._syncs.in_flight)
+            if self._tracer is not None:
+                self._tracer.after_step()
+            self._execute(effects, hooks)
+        except Exception as error:
+            self.fail(error)
+        self._notify_if_idle()
+
+    def _try_skip_step(self) -> bool:
+        """Return whether a step can be skipped (see ``Replica.rests``), and schedule a later one if needed."""
+        if self._steps.is_due or self._is_paused or self._tracer is not None or self._hooks is None:
+            return False
+        idle_ms = self._replica.rests(self._clock.now(), syncing=self._syncs.in_flight)
+        if idle_ms:
+            self._steps.within(idle_ms)
+        return idle_ms is not None
+
+    def _execute(self, effects: NodeEffects, hooks: LeaderHooks) -> None:
+        if effects.batch:
+            self._wrote_since_idle_sync = True
+            try:
+                self._kv.write(effects.batch)
+            except WriteStalled:
+                self._stall(effects)
+                return
+            self._space.spend(effects.batch.size)
+        self._stalled = None
+        self._admission.is_stalled = False
+        self._metrics.turns += 1
+        for read in self._replica.written():
+            finish(read)
+        # Followers need new entries to make progress, so those are sent first. Other messages are less urgent.
+        completes_first = not effects.must_sync and len(effects.completions) <= MAX_EAGER_COMPLETIONS
+        if completes_first:
+            self._complete(effects.completions)
+        self._send(effects)
+        if effects.must_sync:
+            self._syncs.request(effects.ticket)
+        self._sync_if_due(defer=bool(effects.outbox))
+        self._dispatch(effects, hooks)
+        if effects.completions and not completes_first:
+            self._loop.call_soon(self._complete, effects.completions)
+        if effects.more:
+            self._steps.soon()
+        if effects.held_ms:
+            self._steps.within(effects.held_ms)
+        if not self._elected.done() and self._replica.group.can_read:
+            self._elected.set_result(None)
+
+    def _send(self, effects: NodeEffects) -> None:
+        lost = [to for to, kind, payload in codec.pack(effects.outbox) if not self._transport.send(to, payload, kind)]
+        for peer in dict.fromkeys(lost):
+            self._replica.lost(peer)
+
+    def _dispatch(self, effects: NodeEffects, hooks: LeaderHooks) -> None:
+        for event in effects.events:
+            log.info("%s", event)
+            for listener in self._listeners:
+                listener(event)
+        for change in effects.changes:
+            change.token(change.result)
+        for write, reason in effects.refusals:
+            self._admission.reject(write, reason)
+        for write in effects.unknown:
+            self._admission.lose_outcome(write)
+        for request in effects.asked:
+            task = self._loop.create_task(self._serve_remote_read(request, hooks))
+            self._remote_reads.add(task)
+            task.add_done_callback(self._remote_reads.discard)
+        if effects.all_moved:
+            call_in_slices(self._loop, self.notifier.notify_all())
+        elif effects.wakes:
+            call_in_slices(self._loop, self.notifier.notify(effects.wakes))
+
+    async def _serve_remote_read(self, request: Asked, hooks: LeaderHooks) -> None:
+        if await hooks.before_remote_read(renewed=request.renewed, seen=request.seen):
+            self._replica.answer_read(request.sender, request.number)
+            self.schedule_step()
+
+    def _complete(self, completions: list[tuple[PendingWrite, Outcome]]) -> None:
+        for write, outcome in completions:
+            self._admission.complete(write, outcome)
+        self._notify_if_idle()
+
+    def _on_synced(self, durable: int | None, blocked_writes: bool) -> None:
+        if durable is not None:
+            self._replica.durable(durable)
+        if blocked_writes or not self._try_skip_step():
+            self._step()  # Input that arrived while writes were blocked is waiting for this step.
+            return
+        self._send(self._replica.urgent())
+        self._sync_if_due(defer=True)
+        self._notify_if_idle()
+
+    def _sync_if_due(self, *, defer: bool) -> None:
+        if not self._syncs.start_if_due(defer=defer):
+            return
+        if defer:  # The check must follow the flush on the disk thread.
+            self._loop.call_soon(self.check_disk)
+        else:
+            self.check_disk()
+
+    def _is_idle(self) -> bool:
+        is_busy = self._admission.waiting or self._syncs.in_flight or self._steps.is_due or self._stalled is not None
+        return self.failure is not None or not is_busy
+
+    def _notify_if_idle(self) -> None:
+        if self._idle is not None and self._is_idle():
+            finish(self._idle)
+
+    def _stall(self, effects: NodeEffects) -> None:
+        """Close admission and retry the same effects later. The store wrote nothing of the batch."""
+        now_ms = self._clock.steady_ms()
+        if self._stalled is None:
+            self._stalled_since_ms = now_ms
+            if now_ms - self._stall_logged_ms >= STALL_LOG_INTERVAL_MS:
+                self._stall_logged_ms = now_ms
+                log.warning("the store refuses writes for now; new appends get 429 until it takes them again")
+        self._stalled = effects
+        self._admission.is_stalled = True
+        if not self._syncs.in_flight and self._kv.flush_due():
+            self._syncs.start(flush=True)
+        self._loop.call_later(STALL_RETRY_S, self._retry, effects)
+
+    def _retry(self, effects: NodeEffects) -> None:
+        if self._hooks is None:
+            return
+        if self._syncs.blocks_writes:
+            self._loop.call_later(STALL_RETRY_S, self._retry, effects)
+            return
+        try:
+            self._execute(effects, self._hooks)
+        except Exception as error:
+            self.fail(error)
+            return
+        if self._stalled is None:
+            self._steps.soon()

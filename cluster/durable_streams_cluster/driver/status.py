@@ -1,0 +1,67 @@
+"""Immutable snapshots of the driver's state, for readiness checks, membership and administration."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from durable_streams_cluster.common.ids import Index, NodeId, Term
+from durable_streams_cluster.raft import Follower, Membership, Role, Room
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class DiskStatus:
+    """Free space on this node's disk.
+
+    Attributes:
+        free_bytes: Estimated free space; 0 for an in-memory store.
+        size_bytes: Size of the file system; 0 for an in-memory store.
+        rejects_writes: Whether free space is below the reserve, so that this node rejects appends as the leader.
+        pressure: The level that this node reports to its peers.
+        summary: A description for operators.
+
+    """
+
+    free_bytes: int
+    size_bytes: int
+    rejects_writes: bool
+    pressure: Room
+    summary: str
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class DriverStatus:
+    """The local replica's state at one moment.
+
+    Attributes:
+        is_active_leader: See ``GroupHandle.is_active_leader``.
+        leaderless_ticks: Ticks since a leader was last known.
+        membership: The effective configuration, which may be uncommitted.
+        removed_instances: Instance IDs whose removal has been applied and is therefore final.
+        followers: Replication progress by member; empty unless this node is the leader.
+        feature_level: The highest feature level applied.
+        quorum_lacks_space: Whether this leader rejects appends because too many members are low on disk space.
+        removal_notice: Instructions for the operator if this node was removed from the cluster, otherwise empty.
+
+    """
+
+    role: Role
+    term: Term
+    leader: NodeId | None
+    is_active_leader: bool
+    is_sole_voter: bool
+    leaderless_ticks: int
+    membership: Membership
+    removed_instances: tuple[int, ...]
+    first_index: Index
+    last_index: Index
+    committed_index: Index
+    applied_index: Index
+    followers: Mapping[NodeId, Follower]
+    feature_level: int
+    disk: DiskStatus
+    quorum_lacks_space: bool
+    removal_notice: str
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node is the leader."""
+        return self.role is Role.LEADER

@@ -1,0 +1,48 @@
+"""The timer that drives Raft elections and heartbeats."""
+
+import asyncio
+
+from durable_streams_cluster.driver.admission import NodeReplica
+from durable_streams_cluster.driver.ready_loop import ReadyLoop
+from durable_streams_cluster.replica.effects import ReplicaEvent
+
+TICK_S = 0.05
+"""The unit of the timeouts in ``raft.Settings``."""
+
+
+class Ticker:
+    """Source of Raft ticks, which pauses while this node is the only member and the leader.
+
+    A single member can need ticks more than once: the last member of a cluster may step down again because of a member
+    that was just removed.
+    """
+
+    def __init__(self, replica: NodeReplica, ready_loop: ReadyLoop) -> None:
+        self._replica = replica
+        self._ready_loop = ready_loop
+        self._next: asyncio.Handle | None = None
+
+    def start(self) -> None:
+        """Tick now, and then for as long as the Ready loop runs."""
+        self._ready_loop.subscribe(self._on_event)
+        self._tick()
+
+    def _on_event(self, _: ReplicaEvent) -> None:
+        if self._next is None and self._needs_ticks:
+            self._next = asyncio.get_running_loop().call_soon(self._tick)
+        elif self._next is not None and not self._needs_ticks:
+            self._next.cancel()
+            self._next = None
+
+    @property
+    def _needs_ticks(self) -> bool:
+        return not (self._replica.group.by_itself and self._replica.group.leads)
+
+    def _tick(self) -> None:
+        self._next = None
+        if not self._ready_loop.is_running:
+            return
+        self._replica.tick()
+        self._ready_loop.schedule_step()
+        if self._needs_ticks:
+            self._next = asyncio.get_running_loop().call_later(TICK_S, self._tick)
