@@ -11,8 +11,8 @@ from typing import Any
 
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_server.connection import Connection
-from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.streams.commands import Append, Create, Fork
+from tests.support.http_stack import http_server
 from tests.support.virtual_time_node import JumpingLoop, StallingKv, _Jumping, started
 
 LIMITS = replace(
@@ -140,7 +140,7 @@ class Server:
         self.errors = Errors()
         for name in ("durable_streams_cluster", "uvicorn", "asyncio"):
             logging.getLogger(name).addHandler(self.errors)
-        self.config = HttpServer(self._serve, "127.0.0.1", 0, LIMITS)._config
+        self.config = http_server(self._serve, "127.0.0.1", 0, LIMITS)._config
         self.loop.set_exception_handler(lambda _, context: self.errors.found.append(str(context)))
         self.kv = self.run(prepared)
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import h11
 
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.http_server.connection import (
     LINGER_BYTES,
@@ -64,7 +65,7 @@ class Play:
         self.rng = Random(seed)
         self.pieces = list(self.cut(data[2:])) if seed else [data[2:]]
         self.asked = server().app = Asked(app)
-        self.state = SharedState(LIMITS, clock)
+        self.state = SharedState(LIMITS, clock, budget=ResponseBudget(LIMITS), origins=None)
         self.connection = Connection(server().config, self.state)
         self.wire = Wire(self.connection, stalls=Ways.STALLS in self.ways)
 

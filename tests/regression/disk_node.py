@@ -4,17 +4,16 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
-from random import Random
 from typing import Any
 
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.replica.harness import alone
 from tests.cluster.storage.crashes import reopen
+from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import new_driver
 
 
@@ -28,7 +27,7 @@ class DiskNode:
         replica = alone(self.kv, Now(clock.steady_ms(), clock.wall_ms()))
         self.driver = new_driver(replica, self.kv, clock, metrics=metrics, on_fatal=self.fatal.append)
         self.streams = LocalStreams(self.driver.group, limits)
-        self.app = GatewayApp(self.streams, limits, clock, Random(1), metrics)
+        self.app = http_app(self.streams, limits, clock, metrics)
 
 
 @contextlib.asynccontextmanager

@@ -35,6 +35,7 @@ from tests.simulation.disk import NodeDisk
 from tests.simulation.hooks import Hooks
 from tests.simulation.loop import context_of
 from tests.simulation.network import Port
+from tests.support.http_stack import http_app
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -192,7 +193,7 @@ class Life:
         )
         self.driver.subscribe(node.know_level)
         self.streams = LocalStreams(self.driver.group, LIMITS, POLICIES)
-        self.app = GatewayApp(self.streams, LIMITS, clock, Random(1), self.metrics)
+        self.app = http_app(self.streams, LIMITS, clock, self.metrics)
         self.compactor = Compaction(self.driver.group, POLICIES)
         merger = Here(lambda: node.random.uniform(0.001, 0.1))
         documents = Documents(self.driver.group, merger, MERGED_AFTER, 1 << 20)

@@ -16,7 +16,6 @@ from durable_streams_cluster.driver.admission import NodeReplica
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.features.subscriptions.webhooks import Webhooks
 from durable_streams_cluster.features.subscriptions.wiring import Subscribing
-from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.service.local import LocalStreams
@@ -26,6 +25,7 @@ from durable_streams_cluster.streams.commands import Append, Create, Fork
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport.interface import Nowhere
 from tests.cluster.replica.harness import alone
+from tests.support.http_stack import http_app
 
 T = TypeVar("T")
 WALL_START_MS = 1_750_000_000_000
@@ -178,7 +178,7 @@ class World:
             )
         self.disk: SimulatedDisk = self.driver._disk  # type: ignore[assignment]
         self.streams = LocalStreams(self.driver.group, limits)
-        self.app = GatewayApp(self.streams, limits, clock, Random(1), self.metrics)
+        self.app = http_app(self.streams, limits, clock, self.metrics)
 
     def replace_streams(self, streams: LocalStreams) -> None:
         """Switch the running node to a differently configured stream service."""

@@ -6,11 +6,10 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import From, Page, Streams, Watch
 from durable_streams_cluster.auth.authenticator import SPREAD_S
 from durable_streams_cluster.auth.rate_limit import Usage
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.grpc_api.codec import page_of
@@ -31,13 +30,11 @@ MODE = "follow"
 class Follows:
     """Every Follow of this node."""
 
-    def __init__(self, limits: Limits, metrics: Metrics, crowd: Deferred[Crowd]) -> None:
+    def __init__(self, limits: Limits, metrics: Metrics, budget: ResponseBudget) -> None:
         self._limits = limits
         self._metrics = metrics
         metrics.live_readers[MODE] = 0
-        self._crowd = crowd
-        self.unsent_bytes = 0
-        """What is being sent, and was not taken yet."""
+        self._budget = budget
         self._open: dict[Reader, None] = {}
         self._draining = False
 
@@ -78,7 +75,6 @@ class Follows:
         self,
         reader: "Reader",
         streams: Streams,
-        crowd: Crowd,
         path: str,
         at: Offset | From,
         max_bytes: int,
@@ -89,7 +85,6 @@ class Follows:
         Args:
             reader: From :meth:`reader`, of the same stream.
             streams: Where they are read.
-            crowd: The response budget shared with HTTP readers.
             path: Of the stream.
             at: Where it begins.
             max_bytes: Of one page; 0: as many as usual.
@@ -105,10 +100,10 @@ class Follows:
         before: Page | None = None
         woken = False
         while True:
-            found = await streams.read(path, at, crowd.page_of_at_most(max_bytes), fresh=not woken)
+            found = await streams.read(path, at, self._budget.page_of_at_most(max_bytes), fresh=not woken)
             if not isinstance(found, Page):
                 return unread(found)
-            page = crowd.admit(found)
+            page = self._budget.admit(found)
             if before is not None and page.stream != before.stream:
                 return unread(NotFound())
             news = page.records or page.closed or (page.up_to_date and not (before and before.up_to_date))
@@ -126,7 +121,7 @@ class Follows:
 
     async def taken(self, size: int, send: Awaitable[None]) -> bool:
         """Whether ``size`` bytes were taken in time: while too much is unsent, who takes nothing has a second."""
-        self.unsent_bytes += size
+        self._budget.unsent_bytes += size
         sending = asyncio.ensure_future(send)
         left_s = self._limits.write_timeout_s
         try:
@@ -134,12 +129,11 @@ class Follows:
                 if (await asyncio.wait({sending}, timeout=min(LOOK_S, left_s)))[0]:
                     await sending
                     return True
-                crowd = self._crowd.value
-                left_s = 0.0 if crowd is not None and crowd.is_pressed else left_s - LOOK_S
+                left_s = 0.0 if self._budget.is_under_pressure else left_s - LOOK_S
             return False
         finally:
             sending.cancel()
-            self.unsent_bytes -= size
+            self._budget.unsent_bytes -= size
 
 
 class Reader:

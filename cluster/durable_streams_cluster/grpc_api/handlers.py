@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
 from durable_streams_cluster.api import validation
-from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import Answer
 from durable_streams_cluster.api.interface import Control, Controls, Described, Page, Streams, type_of_fork
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
@@ -42,7 +42,6 @@ class StreamsBackend:
     """The services behind the ``Streams`` RPCs, available once the node has joined a cluster."""
 
     streams: Streams
-    crowd: Crowd
     topology: Whereabouts
     controls: Controls | None
     streams_url: Callable[[], str]
@@ -58,6 +57,7 @@ class StreamsHandlers:
     Args:
         backend: Resolved when the node joins a cluster. Until then, handlers that need it raise ``Unavailable``.
         broadcaster: Carries the messages of the ``Share`` RPC.
+        budget: The response budget, shared with the HTTP frontend.
         limits: Request limits.
         metrics: Receives append and reader counts.
         traces: None if tracing is disabled.
@@ -69,16 +69,18 @@ class StreamsHandlers:
         *,
         backend: Deferred[StreamsBackend],
         broadcaster: Spreading,
+        budget: ResponseBudget,
         limits: Limits,
         metrics: Metrics,
         traces: "Traces | None",
     ) -> None:
         self._backend = backend
         self._broadcaster = broadcaster
+        self.budget = budget
         self._limits = limits
         self._metrics = metrics
         self.traces = traces
-        self.follows = Follows(limits, metrics, backend.map(lambda joined: joined.crowd))
+        self.follows = Follows(limits, metrics, budget)
         self.draining = False
         """Whether the node is shutting down and rejects new ``Write`` calls."""
         self._paths: set[str] = set()
@@ -165,12 +167,11 @@ class StreamsHandlers:
         """See streams.proto."""
         path = self._path(request.path)
         (await caller.asks()).check("read", path)
-        crowd = self._joined.crowd
-        most = crowd.page_of_at_most(request.max_bytes)
+        most = self.budget.page_of_at_most(request.max_bytes)
         found = await self._joined.streams.read(path, wire.place_of(request.offset), most)
         if not isinstance(found, Page):
             raise Failed(unread(found))
-        return wire.page_of(crowd.admit(found))
+        return wire.page_of(self.budget.admit(found))
 
     # ------------------------------------------------------------------------------------------------ many at a time
 
@@ -183,7 +184,7 @@ class StreamsHandlers:
         who.check("read", path)
         streams, at = self._joined.streams, wire.place_of(request.offset)
         with self.follows.reader(streams, path, who.usage) as reader, caller.until_it_ends(who, reader.end):
-            ended = await self.follows.run(reader, streams, self._joined.crowd, path, at, request.max_bytes, send)
+            ended = await self.follows.run(reader, streams, path, at, request.max_bytes, send)
         if ended is not None:
             raise Failed(ended)
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from durable_streams_cluster.api import validation as asked
-from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Described, Streams, type_of_fork
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.auth.authenticator import Guard
@@ -62,17 +62,31 @@ class GatewayApp:
 
     def __init__(
         self,
+        *,
         streams: Streams,
+        authenticator: Guard | None,
+        budget: ResponseBudget,
         limits: Limits,
         clock: Clock,
         rng: Random,
         metrics: Metrics,
-        guard: Guard | None = None,
-        *,
-        public_url: str | None = None,
-        extensions: Sequence[HttpExtension] = (),
+        public_url: str | None,
+        extensions: Sequence[HttpExtension],
     ) -> None:
-        """``guard`` knows who asks; None: whoever asks may do everything."""
+        """Build the application.
+
+        Args:
+            streams: The service that executes requests.
+            authenticator: None disables authentication. It has no default, so that it cannot be omitted by mistake.
+            budget: Shared with the listeners, which report their unsent bytes to it.
+            limits: Request and response limits.
+            clock: For cursors, token expiry and rate limits.
+            rng: For jitter.
+            metrics: Receives the request counts.
+            public_url: Scheme, host and mount point for generated URLs. None uses those of each request.
+            extensions: Factories of additional routes.
+
+        """
         self._streams = streams
         self._limits = limits
         self._clock = clock
@@ -81,13 +95,12 @@ class GatewayApp:
         self._buffered = 0
         """Bytes of request bodies held while they arrive."""
         self._public_url = None if public_url is None else public_url.encode()
-        """Scheme, host and mount point that Location uses instead of the request's own."""
-        self.crowd = Crowd(limits)
-        visitors = self.visitors = Visitors(guard, clock)
-        self._short = ShortWay(streams, self.crowd, limits, clock, metrics, self._paths, visitors)
+        self.budget = budget
+        visitors = self.visitors = Visitors(authenticator, clock)
+        self._short = ShortWay(streams, self.budget, limits, clock, metrics, self._paths, visitors)
         self.begin = self._short.begin
         """See ``direct.Beginner``."""
-        self.live = LiveReads(streams, self.crowd, limits, clock, rng, metrics)
+        self.live = LiveReads(streams, self.budget, limits, clock, rng, metrics)
         visitors.on_change(self.live.judge_again)
         routes = [extension(self) for extension in extensions]
         self._apis = {prefix: api for each in routes for prefix, api in each.apis.items()}

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
-from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.http_api.auth import Visitors
 from durable_streams_cluster.http_api.headers import Headers, RawHeaders
@@ -51,7 +51,7 @@ class Api(Protocol):
 class Gateway(Protocol):
     """What an API may ask for."""
 
-    crowd: Crowd
+    budget: ResponseBudget
     visitors: Visitors
 
     async def who(self, scope: Mapping[str, Any], headers: Headers) -> Principal:

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page, Readable, Watch
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
@@ -64,9 +64,9 @@ class Stand:
 class Fanout:
     """Of one gateway."""
 
-    def __init__(self, streams: Readable, crowd: Crowd, clock: Clock) -> None:
+    def __init__(self, streams: Readable, budget: ResponseBudget, clock: Clock) -> None:
         self.streams = streams
-        self.crowd = crowd
+        self.budget = budget
         self.clock = clock
         self.tails: dict[tuple[str, str], _Tail] = {}
         """By path and stream."""
@@ -155,13 +155,13 @@ class _Tail:
         """What came; None: it is not for all at once, or has to be told in another way."""
         fanout = self._fanout
         try:
-            page = await fanout.streams.read(self._path, self.at, fanout.crowd.page_bytes(), fresh=False)
+            page = await fanout.streams.read(self._path, self.at, fanout.budget.page_bytes(), fresh=False)
         except ClusterError:
             return None
         if not isinstance(page, Page) or page.stream != self._stream:
             return None
         plain = page.up_to_date and not page.closed and page.size <= sse.SLICE_BYTES
-        return page if plain and fanout.crowd.has_room(page.size) else None
+        return page if plain and fanout.budget.has_room(page.size) else None
 
     async def _tell(self, page: Page) -> None:
         fanout = self._fanout
@@ -183,7 +183,7 @@ class _Tail:
                 event = made[stand.cursor] = cursor, body, b"%x\r\n%b\r\n" % (len(body), body)
             cursor, body, chunk = event
             assert stand.push is not None
-            if fanout.crowd.has_room(page_size) and stand.push(body, chunk):
+            if fanout.budget.has_room(page_size) and stand.push(body, chunk):
                 stand.page, stand.cursor, stand.sent_ms = rest, cursor, now_ms
             else:
                 del members[stand]

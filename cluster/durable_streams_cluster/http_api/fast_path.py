@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Protocol, TypeGuard
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import Told, outcome
 from durable_streams_cluster.api.interface import Page, ReadRejected, Streams
 from durable_streams_cluster.api.validation import BadRequest
@@ -97,7 +97,7 @@ class ShortWay:
     def __init__(
         self,
         streams: Streams,
-        crowd: Crowd,
+        budget: ResponseBudget,
         limits: Limits,
         clock: Clock,
         metrics: Metrics,
@@ -106,7 +106,7 @@ class ShortWay:
     ) -> None:
         """``paths`` are those that were asked for before, as they stand in a request and as what they mean."""
         self._streams = streams
-        self._crowd = crowd
+        self._budget = budget
         self._limits = limits
         self._clock = clock
         self._metrics = metrics
@@ -205,7 +205,7 @@ class ShortWay:
         path, asked = reading
         try:
             self._visitors.spend(asked.who, requests=1)
-            told = self._streams.read_now(path, asked.at, self._crowd.page_bytes())
+            told = self._streams.read_now(path, asked.at, self._budget.page_bytes())
             response = None if told is None or _is_large(told) else self._page(told, asked)
         except Exception as error:
             self._refuse_read(request, error)
@@ -252,7 +252,7 @@ class ShortWay:
 
     async def read(self, path: str, asked: ReadRequest) -> Response:
         """The answer to a read that is not live. Raises ClusterError, BadRequest."""
-        page = await self._streams.read(path, asked.at, self._crowd.page_bytes())
+        page = await self._streams.read(path, asked.at, self._budget.page_bytes())
         if _is_large(page):
             await self._forms.make(page, mark)
         return self._page(page, asked)
@@ -260,7 +260,7 @@ class ShortWay:
     def _page(self, told: Page | ReadRejected, asked: ReadRequest) -> Response:
         if not isinstance(told, Page):
             return responses.of_read(told)
-        return pages.response(self._crowd.admit(told), asked, self._clock.wall_ms())
+        return pages.response(self._budget.admit(told), asked, self._clock.wall_ms())
 
     def _answer(self, request: Direct, method: str, response: Response) -> None:
         self._metrics.request(method, response.status)

@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import From, Page, Readable, Watch
 from durable_streams_cluster.auth.authenticator import SPREAD_S
 from durable_streams_cluster.auth.principal import Principal
@@ -73,16 +73,16 @@ class LiveReads:
     """Every long-poll and SSE of this gateway."""
 
     def __init__(
-        self, streams: Readable, crowd: Crowd, limits: Limits, clock: Clock, rng: Random, metrics: Metrics
+        self, streams: Readable, budget: ResponseBudget, limits: Limits, clock: Clock, rng: Random, metrics: Metrics
     ) -> None:
         self._streams = streams
-        self._crowd = crowd
+        self._budget = budget
         self._limits = limits
         self._clock = clock
         self._rng = rng
         self._metrics = metrics
         self._pacing = ClosedPacing()
-        self._fanout = Fanout(streams, crowd, clock)
+        self._fanout = Fanout(streams, budget, clock)
         self._open: dict[int, _Reader] = {}
         self._draining = False
         self._forms = Forms()
@@ -120,10 +120,10 @@ class LiveReads:
             page: Page | None = None
             woken = waited = False
             while True:
-                found = await self._streams.read(path, at, self._crowd.page_bytes(), fresh=not woken)
+                found = await self._streams.read(path, at, self._budget.page_bytes(), fresh=not woken)
                 if not isinstance(found, Page):
                     return responses.of_read(found)
-                self._crowd.admit(found)
+                self._budget.admit(found)
                 if page is not None and found.stream != page.stream:
                     return responses.of_read(NotFound())
                 page, at = found, found.start
@@ -138,7 +138,7 @@ class LiveReads:
         if page.records:
             if is_due(page):
                 await self._forms.make(page, mark)
-                self._crowd.admit(page)  # Again: many waited for it together.
+                self._budget.admit(page)  # Again: many waited for it together.
             return pages.response(page, request, self._clock.wall_ms(), self.cursor(request.cursor))
         headers = [
             *COMMON,
@@ -166,10 +166,10 @@ class LiveReads:
         ends = self._end_ms(self._limits.sse_lifetime_s, request.who)
         keep_alive_ms = int(self._limits.sse_keepalive_s * 1000)
         with self._watching(path, receive, "sse", request.who) as reader:
-            page = await self._streams.read(path, request.at, self._crowd.page_bytes())
+            page = await self._streams.read(path, request.at, self._budget.page_bytes())
             if not isinstance(page, Page):
                 return responses.of_read(page)
-            self._crowd.admit(page)
+            self._budget.admit(page)
             self._metrics.request("GET", 200)
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page)})
             cursor = self.cursor(request.cursor)
@@ -183,7 +183,7 @@ class LiveReads:
                 if page.records or done or not told:
                     if "sse" not in page.encoded:
                         await self._forms.make(page, sse.encode)
-                        if not self._crowd.has_room(page.size):  # Many waited for it together, when there was.
+                        if not self._budget.has_room(page.size):  # Many waited for it together, when there was.
                             await send(_chunk(b"", more=False))
                             return None
                     event = [_chunk(sse.event(page, cursor), more=not done)]
@@ -218,12 +218,12 @@ class LiveReads:
     async def _next(self, path: str, page: Page, *, fresh: bool) -> Page | None:
         """What follows ``page``; None when the stream ended, another one has its path, or it is too much for now."""
         try:
-            found = await self._streams.read(path, page.next, self._crowd.page_bytes(), fresh=fresh)
+            found = await self._streams.read(path, page.next, self._budget.page_bytes(), fresh=fresh)
         except ClusterError:
             return None
         if not isinstance(found, Page) or found.stream != page.stream:
             return None
-        return found if self._crowd.has_room(found.size) else None
+        return found if self._budget.has_room(found.size) else None
 
     def _end_ms(self, lasts_s: float, who: Principal) -> int:
         """When a read that begins now is over, on the steady clock; no later than what lets them read."""

@@ -1,16 +1,18 @@
-"""Requests that another server hands on: an ASGI application that is there before its node, and after it.
+"""The ASGI application that a host program mounts to serve an embedded node.
 
-Programs mount it when they are imported, and whatever is asked for at any time is answered: 503 before the start and
-after the end. Each request is a task of its own, for the server's is not ours to cancel: it may be a test's, or have
-others beside it.
+The host mounts it at import time, so it exists before the node starts and after the node stops; it answers 503 then.
+Each request runs in its own task, because the node must be able to cancel it. The calling task belongs to the host
+(or to a test) and may have other work.
 """
 
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import Limits
@@ -30,59 +32,59 @@ NOT_STARTED = "the node of this program is not running; nothing was stored"
 CUT_OFF = "this node ended, or failed, before the outcome was known; it may or may not be stored"
 
 
-class Entrance:
-    """One for the life of the program; the nodes behind it come and go. See ``serving.Front``."""
+class _Target(NamedTuple):
+    """The running node."""
+
+    app: App
+    budget: ResponseBudget
+    loop: asyncio.AbstractEventLoop
+
+
+class MountedApp:
+    """Forwards requests to the current embedded node. One instance outlives any number of node restarts."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._app: App | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._refusal: ClusterError | None = Unavailable(NOT_STARTED)
-        """Why nobody is let in; None while they are."""
-        self._inside: dict[asyncio.Task[None], _Exchange] = {}
-        self._left = asyncio.Event()
-        self.unsent_bytes = 0
-        """What requests are about to send and the server does not take, for its clients do not."""
+        self._target: _Target | ClusterError = Unavailable(NOT_STARTED)
+        """Where new requests go, or the error that they receive."""
+        self._in_flight: dict[asyncio.Task[None], _Exchange] = {}
+        self._request_ended = asyncio.Event()
 
-    def attach(self, app: App) -> None:
-        """What answers from the next start on."""
-        self._app = app
+    def start(self, app: App, budget: ResponseBudget) -> None:
+        """Forward the requests that arrive on the current event loop to ``app``."""
+        self._target = _Target(app, budget, asyncio.get_running_loop())
+        self._request_ended = asyncio.Event()
 
-    async def start(self) -> None:
-        """Let requests in, those of this event loop."""
-        self._loop, self._left = asyncio.get_running_loop(), asyncio.Event()
-        self._refusal = None
-
-    def refuse(self, why: ClusterError) -> None:
-        """Let nobody in any more; those inside go on."""
-        self._refusal = why
+    def refuse(self, error: ClusterError) -> None:
+        """Reject new requests with ``error``. Requests in flight continue."""
+        self._target = error
 
     async def drain(self, timeout_s: float) -> bool:
-        """Let nobody in, and wait for those inside. False when the time was up and the rest was cut off."""
+        """Reject new requests and wait for those in flight. Return False if some were cancelled at the timeout."""
         self.refuse(ShuttingDown("this node is shutting down; nothing was stored"))
         clean = True
         try:
             async with asyncio.timeout(timeout_s):
-                while self._inside:
-                    self._left.clear()
-                    await self._left.wait()
+                while self._in_flight:
+                    self._request_ended.clear()
+                    await self._request_ended.wait()
         except TimeoutError:
             clean = False
         await self.cut()
         return clean
 
     async def stop(self) -> None:
-        """Cut off those inside; from now on it is as it was before the start."""
+        """Cancel the requests in flight and return to the state before ``start``."""
         await self.drain(0)
-        self._app, self._loop, self._refusal = None, None, Unavailable(NOT_STARTED)
+        self.refuse(Unavailable(NOT_STARTED))
 
     async def cut(self) -> None:
-        """End the requests inside: each is told what can be said of it, if its answer has not begun."""
-        for task, exchange in self._inside.items():
+        """Cancel the requests in flight. Those whose response has not started receive an error response."""
+        for task, exchange in self._in_flight.items():
             exchange.is_cut = True
             task.cancel()
-        if self._inside:
-            await asyncio.wait(tuple(self._inside))
+        if self._in_flight:
+            await asyncio.wait(tuple(self._in_flight))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request (ASGI 3)."""
@@ -94,16 +96,15 @@ class Entrance:
             await self._serve(scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
-        refusal = self._refusal
-        if refusal is None and asyncio.get_running_loop() is not self._loop:
-            refusal = Unavailable("the node of this program runs in another event loop; nothing was stored")
-        if refusal is not None:
-            await respond(send, responses.refused(refusal), head=scope["method"] == "HEAD")
+        target = self._target
+        if isinstance(target, _Target) and asyncio.get_running_loop() is not target.loop:
+            target = Unavailable("the node of this program runs in another event loop; nothing was stored")
+        if isinstance(target, ClusterError):
+            await respond(send, responses.refused(target), head=scope["method"] == "HEAD")
             return
-        assert self._app is not None
-        exchange = _Exchange(self, send, self._limits.write_timeout_s)
-        task = asyncio.ensure_future(self._run(self._app, _with_raw_path(scope), receive, exchange))
-        self._inside[task] = exchange
+        exchange = _Exchange(target.budget, send, self._limits.write_timeout_s)
+        task = asyncio.ensure_future(self._run(target.app, _with_raw_path(scope), receive, exchange))
+        self._in_flight[task] = exchange
         try:
             await task
         except asyncio.CancelledError:
@@ -113,12 +114,33 @@ class Entrance:
             if not exchange.started:
                 await respond(send, _cut_off(scope, self._limits), head=scope["method"] == "HEAD")
         finally:
-            del self._inside[task]
-            self._left.set()
+            del self._in_flight[task]
+            self._request_ended.set()
 
     async def _run(self, app: App, scope: Scope, receive: Receive, exchange: "_Exchange") -> None:
         with contextlib.suppress(_TooSlow, BrokenOff):  # Its answer has no end, so the server closes the connection.
             await app(scope, receive, exchange.send)
+
+
+@dataclass(frozen=True, kw_only=True)
+class MountedFrontend:
+    """The HTTP frontend of one embedded node: the counterpart of ``HttpServer`` for a :class:`MountedApp`."""
+
+    mount: MountedApp
+    app: App
+    budget: ResponseBudget
+
+    async def start(self) -> None:
+        """Start serving ``app``."""
+        self.mount.start(self.app, self.budget)
+
+    async def drain(self, timeout_s: float) -> bool:
+        """Reject new requests and wait for those in flight. Return False on timeout."""
+        return await self.mount.drain(timeout_s)
+
+    async def stop(self) -> None:
+        """Cancel the requests in flight."""
+        await self.mount.stop()
 
 
 class _TooSlow(Exception):
@@ -126,32 +148,32 @@ class _TooSlow(Exception):
 
 
 class _Exchange:
-    """A request that is inside."""
+    """One request in flight."""
 
-    def __init__(self, entrance: Entrance, send: Send, timeout_s: float) -> None:
-        self._entrance = entrance
+    def __init__(self, budget: ResponseBudget, send: Send, timeout_s: float) -> None:
+        self._budget = budget
         self._send = send
         self._timeout_s = timeout_s
         self.started = False
-        """Its answer has begun."""
+        """Whether the response has started."""
         self.is_cut = False
-        """The entrance has ended it."""
+        """Whether ``MountedApp.cut`` cancelled it."""
 
     async def send(self, message: Message) -> None:
-        """To the server, which waits for its client; not for ever, and what waits is counted."""
+        """Send through the host's server. A body counts against the budget until it is sent or times out."""
         if message["type"] == "http.response.start":
             self.started = True
             await self._send(message)
             return
         size = len(message.get("body", b""))
-        self._entrance.unsent_bytes += size
+        self._budget.unsent_bytes += size
         try:
             async with asyncio.timeout(self._timeout_s):
                 await self._send(message)
         except TimeoutError:
             raise _TooSlow from None
         finally:
-            self._entrance.unsent_bytes -= size
+            self._budget.unsent_bytes -= size
 
 
 def _with_raw_path(scope: Scope) -> Scope:

@@ -25,6 +25,7 @@ from uvicorn.protocols.http.flow_control import HIGH_WATER_LIMIT, FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 from uvicorn.server import ServerState
 
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import MIB, Limits, max_lingering
 from durable_streams_cluster.http_api.auth import NAMES, names_of
@@ -55,9 +56,12 @@ REFUSALS = {
 class SharedState(ServerState, Outlet):
     """What the connections of one listener share."""
 
-    def __init__(self, limits: Limits, clock: Clock) -> None:
+    def __init__(
+        self, limits: Limits, clock: Clock, *, budget: ResponseBudget, origins: frozenset[bytes] | None
+    ) -> None:
         ServerState.__init__(self)
-        Outlet.__init__(self)
+        Outlet.__init__(self, origins)
+        self._budget = budget
         self.limits = limits
         self.clock = clock
         self.now_ms = clock.steady_ms()
@@ -79,7 +83,9 @@ class SharedState(ServerState, Outlet):
 
     def hold(self, connection: asyncio.Protocol, unsent: int) -> None:
         """Note what a connection holds unsent."""
-        self.unsent_bytes += unsent - self.stalled.pop(connection, 0)
+        change = unsent - self.stalled.pop(connection, 0)
+        self.unsent_bytes += change
+        self._budget.unsent_bytes += change
         if unsent:
             self.stalled[connection] = unsent
 

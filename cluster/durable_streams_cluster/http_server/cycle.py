@@ -77,11 +77,11 @@ _log = logging.getLogger(__name__)
 class Outlet:
     """What the responses of one listener share."""
 
-    def __init__(self) -> None:
+    def __init__(self, origins: frozenset[bytes] | None) -> None:
         self.date_line = b""
         """The ``date`` header of every response, made once a second."""
         self.cork = Cork()
-        self.origins: frozenset[bytes] | None = None
+        self.origins = origins
         """Whose pages may read the answers; None: those of all."""
 
 

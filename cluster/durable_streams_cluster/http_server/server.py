@@ -19,6 +19,7 @@ from typing import Any, cast
 
 import uvicorn
 
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_server.connection import Connection, SharedState
@@ -46,6 +47,8 @@ class HttpServer:
         port: int,
         limits: Limits,
         *,
+        budget: ResponseBudget,
+        origins: frozenset[bytes] | None,
         name: str = "http",
         clock: Clock | None = None,
         shares_port: bool = False,
@@ -58,6 +61,8 @@ class HttpServer:
             host: Where to listen.
             port: 0: the system picks one.
             limits: The bounds of all connections together, and of each.
+            budget: Receives the count of response bytes that clients have not read.
+            origins: The origins that CORS allows. None allows all.
             name: Of the listener, for people.
             clock: For every timeout.
             shares_port: Other processes listen at the same address, and each takes some of the connections.
@@ -84,7 +89,7 @@ class HttpServer:
             forwarded_allow_ips=[],
         )
         self._config.load()
-        self.state = SharedState(limits, clock or SystemClock())
+        self.state = SharedState(limits, clock or SystemClock(), budget=budget, origins=origins)
         """What its connections share."""
         self._shares_port = shares_port
         self._secured = secured
@@ -95,11 +100,6 @@ class HttpServer:
     def connections(self) -> int:
         """Connections open now, refused ones not counted."""
         return len(self.state.connections)
-
-    @property
-    def unsent_bytes(self) -> int:
-        """Bytes of responses that connections hold because their clients have not taken them."""
-        return self.state.unsent_bytes
 
     @property
     def requests(self) -> int:

@@ -1,7 +1,7 @@
 """A node inside another program: ``async with EmbeddedNode("./data") as node``, and ``node.asgi`` mounted in its app.
 
 It is the composition root of a node without its doors: no HTTP listener, no peers, no probes, no signals, no logging.
-Requests come from the program's server (``gateway.entrance``), and over gRPC if that was asked for.
+Requests come from the program's server (``http_api.mount``), and over gRPC if that was asked for.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ from typing import Any, Self
 
 from durable_streams_cluster.admin.service import Operating
 from durable_streams_cluster.admin.status import Reports, Standing
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, DiskHangs, Unavailable
@@ -22,7 +23,7 @@ from durable_streams_cluster.config.schema import BY_KEY, SETTINGS, Address, unk
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.server import GrpcServer
-from durable_streams_cluster.http_api.mount import Entrance
+from durable_streams_cluster.http_api.mount import MountedApp, MountedFrontend
 from durable_streams_cluster.membership.topology import Whereabouts
 from durable_streams_cluster.server import open_store
 from durable_streams_cluster.server.features import GRPC_SERVICES
@@ -92,7 +93,7 @@ class EmbeddedNode:
         given |= dict.fromkeys(("http", "peer", "ops"), NO_LISTENER)
         self._config = Config.of(given)
         self._listens = grpc is not None
-        self._entrance = Entrance(self._config.limits)
+        self._mount = MountedApp(self._config.limits)
         self._run: _Run | None = None
         self._entered = False
         self.failed = asyncio.Event()
@@ -102,7 +103,7 @@ class EmbeddedNode:
     @property
     def asgi(self) -> Callable[[Any, Any, Any], Awaitable[None]]:
         """The ASGI application, always the same one: 503 before the start, after the end and after a failure."""
-        return self._entrance
+        return self._mount
 
     @property
     def target(self) -> str | None:
@@ -140,7 +141,7 @@ class EmbeddedNode:
             security = Security(self._config.auth_file, None, clock=SystemClock())
             config, stored, kv = await self._open()
             self.failed = asyncio.Event()
-            run = self._run = _Run(config, security, stored, kv, self._entrance, self.failed)
+            run = self._run = _Run(config, security, stored, kv, self._mount, self.failed)
             try:
                 await run.start(config.listen.grpc if self._listens else None)
             except BaseException:
@@ -210,19 +211,20 @@ class _Run:
         security: Security,
         stored: StoredIdentity,
         kv: Kv,
-        entrance: Entrance,
+        mount: MountedApp,
         failed: asyncio.Event,
     ) -> None:
         self._config = config
         self._security = security
         self._stored = stored
-        self._entrance = entrance
+        self._mount = mount
         self._failed = failed
         self._metrics = Metrics()
         self._backend, broadcaster = Deferred[StreamsBackend](), Spreading()
         self._calls = StreamsHandlers(
             backend=self._backend,
             broadcaster=broadcaster,
+            budget=ResponseBudget(config.limits),
             limits=config.limits,
             metrics=self._metrics,
             traces=traces(wanted=config.traces),
@@ -241,8 +243,7 @@ class _Run:
             transport=Nowhere(),
         )
         self._serving = serving
-        entrance.attach(serving.app)
-        serving.attach(entrance)
+        serving.attach(MountedFrontend(mount=mount, app=serving.app, budget=serving.app.budget))
         self._ready: Mapping[str, Check] = {"draining": self._not_draining, **serving.checks}
         self._draining = False
         self._clients: GrpcServer | None = None
@@ -283,7 +284,6 @@ class _Run:
         self._backend.resolve(
             StreamsBackend(
                 streams=serving.streams,
-                crowd=serving.app.crowd,
                 topology=topology,
                 controls=serving.controls,
                 streams_url=str,
@@ -315,14 +315,14 @@ class _Run:
 
     def _fail(self, failure: BaseException) -> None:
         self._failed.set()
-        self._entrance.refuse(Unavailable(f"the node of this program has failed: {failure}"))
+        self._mount.refuse(Unavailable(f"the node of this program has failed: {failure}"))
         self.drain()
         self._ending = asyncio.ensure_future(self._end())
 
     async def _end(self) -> None:
         """Nothing is answered any more by a store that failed: whoever waits for it is told that nobody knows."""
         await asyncio.sleep(GRACE_S)
-        await self._entrance.cut()
+        await self._mount.cut()
         if self._clients is not None:
             await self._clients.stop(GRACE_S)
 

@@ -19,6 +19,7 @@ from durable_streams_client.errors import (
 from durable_streams_client.transport.base import Transport
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_client.transport.tls import Tls
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import OPS_CONNECTIONS
@@ -164,25 +165,40 @@ class Gateway:
             )
         )
         app = self.app = GatewayApp(
-            streams,
-            limits,
-            clock,
-            SystemRandom(),
-            self.metrics,
-            security.guard,
+            streams=streams,
+            authenticator=security.guard,
+            budget=ResponseBudget(limits),
+            limits=limits,
+            clock=clock,
+            rng=SystemRandom(),
+            metrics=self.metrics,
             public_url=config.public_url,
             extensions=features.http,
         )
         spans = traces(wanted=config.traces)
         served = app if spans is None else Traced(app, spans)
         http = self.http = HttpServer(
-            served, config.http.host, config.http.port, limits, shares_port=shares_port, secured=security.clients
+            served,
+            config.http.host,
+            config.http.port,
+            limits,
+            budget=app.budget,
+            origins=config.origins,
+            shares_port=shares_port,
+            secured=security.clients,
         )
-        http.state.origins = config.origins
-        app.crowd.unsent_bytes = lambda: http.state.unsent_bytes
         health = HealthApp({"cluster": self._reach.check, "draining": self._not_draining}, self.metrics)
         few = replace(limits, max_connections=OPS_CONNECTIONS)
-        self.ops = HttpServer(health, config.ops.host, config.ops.port, few, name="ops", secured=security.operators)
+        self.ops = HttpServer(
+            health,
+            config.ops.host,
+            config.ops.port,
+            few,
+            budget=ResponseBudget(few),
+            origins=None,
+            name="ops",
+            secured=security.operators,
+        )
         self.metrics.register(connection_collector(http, self.ops))
         self.metrics.register(streams.collect_metrics)
         self._looking: list[asyncio.Task[None]] = []

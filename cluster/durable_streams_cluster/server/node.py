@@ -10,6 +10,7 @@ from random import SystemRandom
 from durable_streams_cluster.admin.checkpoint import Copies
 from durable_streams_cluster.admin.service import Operating
 from durable_streams_cluster.admin.status import Reports, Standing
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import CorruptData, DiskHangs
@@ -151,6 +152,7 @@ class Node:
         self._calls = StreamsHandlers(
             backend=self._backend,
             broadcaster=self._broadcaster,
+            budget=ResponseBudget(config.limits),
             limits=config.limits,
             metrics=self.metrics,
             traces=self._traces,
@@ -182,7 +184,16 @@ class Node:
         few = replace(config.limits, max_connections=OPS_CONNECTIONS)
         health = HealthApp(self._ready, self.metrics)
         ops = config.listen.ops
-        self._ops = HttpServer(health, ops.host, ops.port, few, name="ops", secured=security.operators)
+        self._ops = HttpServer(
+            health,
+            ops.host,
+            ops.port,
+            few,
+            budget=ResponseBudget(few),
+            origins=None,
+            name="ops",
+            secured=security.operators,
+        )
         self._pauses = GcPauseMonitor(self._clock.steady_ns, self.metrics.gc_pause_seconds)
         self._watching: asyncio.Task[None] | None = None
         self._serving: Serving | None = None
@@ -218,8 +229,15 @@ class Node:
         listen = self._config.listen
         app = serving.app if self._traces is None else Traced(serving.app, self._traces)
         limits, shown_ = self._config.limits, self._security.clients
-        http = HttpServer(app, listen.http.host, listen.http.port, limits, secured=shown_)
-        http.state.origins = self._config.origins
+        http = HttpServer(
+            app,
+            listen.http.host,
+            listen.http.port,
+            limits,
+            budget=serving.app.budget,
+            origins=self._config.origins,
+            secured=shown_,
+        )
         serving.attach(http)
         self._ready |= serving.checks
         self.metrics.register(connection_collector(http, self._ops))
@@ -242,7 +260,6 @@ class Node:
         self._backend.resolve(
             StreamsBackend(
                 streams=serving.streams,
-                crowd=serving.app.crowd,
                 topology=topology,
                 controls=serving.controls,
                 streams_url=streams_url,

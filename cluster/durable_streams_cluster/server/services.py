@@ -55,11 +55,6 @@ LOST_FOR_GOOD = (
 class Front(Protocol):
     """How requests over HTTP come to ``Serving.app``: by a listener (``HttpServer``), or from another server."""
 
-    @property
-    def unsent_bytes(self) -> int:
-        """What it holds of responses that clients have not taken."""
-        ...
-
     async def start(self) -> None:
         """From now on requests come in. Raises ConfigError."""
         ...
@@ -131,12 +126,13 @@ class Serving:
         )
         broadcaster.join(self, features.deliver)
         self.app = GatewayApp(
-            self.streams,
-            config.limits,
-            clock,
-            SystemRandom(),
-            metrics,
-            authenticator,
+            streams=self.streams,
+            authenticator=authenticator,
+            budget=calls.budget,
+            limits=config.limits,
+            clock=clock,
+            rng=SystemRandom(),
+            metrics=metrics,
             public_url=config.public_url,
             extensions=features.http,
         )
@@ -159,8 +155,6 @@ class Serving:
     def attach(self, front: Front) -> None:
         """Let requests over HTTP come in by ``front``, once it is started."""
         self._front = front
-        follows = self._calls.follows
-        self.app.crowd.unsent_bytes = lambda: front.unsent_bytes + follows.unsent_bytes
 
     def _know_level(self, event: ReplicaEvent) -> None:
         """Builds that do not know what was applied here must not open the directory any more."""

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.limits import KIB, Limits
@@ -34,13 +34,13 @@ def page(size: int) -> Page:
 def test_what_is_unsent_decides_on_the_next_page(
     unsent: int, asked: int | None, small: bool, middle: bool, large: bool
 ) -> None:
-    crowd = Crowd(LIMITS)
-    crowd.unsent_bytes = lambda: unsent
-    assert crowd.page_bytes() == asked
-    assert [crowd.has_room(size * KIB) for size in (10, 40, 1000)] == [small, middle, large]
+    budget = ResponseBudget(LIMITS)
+    budget.unsent_bytes = unsent
+    assert budget.page_bytes() == asked
+    assert [budget.has_room(size * KIB) for size in (10, 40, 1000)] == [small, middle, large]
     if not large:
         with pytest.raises(Overloaded):
-            crowd.admit(page(1000 * KIB))
+            budget.admit(page(1000 * KIB))
 
 
 def test_a_page_is_as_small_as_asked_and_never_splits_an_append() -> None:

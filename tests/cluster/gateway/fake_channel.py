@@ -3,7 +3,6 @@
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
-from random import Random
 from typing import Any, TypeVar
 
 import grpc
@@ -22,10 +21,10 @@ from durable_streams_cluster.grpc_api.errors import STATUS, Failed, broken, refu
 from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
 from durable_streams_cluster.grpc_api.runner import ERROR
 from durable_streams_cluster.grpc_api.streams_servicer import MOST_BYTES
-from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.grpc_api.harness import handlers_for
+from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import World
 
 T = TypeVar("T")
@@ -201,7 +200,7 @@ class Gateway:
         self.world, self.node, self.metrics = world, listening(world), Metrics()
         self.transport = transport_to(self.node)
         self.streams = RemoteStreams(self.transport, limits)
-        self.app = GatewayApp(self.streams, limits, world.clock, Random(1), self.metrics)
+        self.app = http_app(self.streams, limits, world.clock, self.metrics)
 
     async def aclose(self) -> None:
         await self.streams.aclose()

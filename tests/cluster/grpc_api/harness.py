@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from durable_streams_cluster.admin.service import Operating
-from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.ids import NodeId
@@ -40,21 +40,34 @@ def handlers_for(world: World, traces: Traces | None = None) -> StreamsHandlers:
     others = {stored.node: "stale", NodeId("n9"): "not of this cluster"}
     backend = Deferred[StreamsBackend]()
     handlers = StreamsHandlers(
-        backend=backend, broadcaster=Spreading(), limits=world.limits, metrics=world.metrics, traces=traces
+        backend=backend,
+        broadcaster=Spreading(),
+        budget=world.app.budget,
+        limits=world.limits,
+        metrics=world.metrics,
+        traces=traces,
     )
-    crowd = Crowd(world.limits)
-    crowd.unsent_bytes = lambda: handlers.follows.unsent_bytes
     topology = Whereabouts(stored, "10.0.0.1:1", world.driver, lambda: others)
     backend.resolve(
         StreamsBackend(
-            streams=world.streams, crowd=crowd, topology=topology, controls=subscribing(world).controls, streams_url=str
+            streams=world.streams,
+            topology=topology,
+            controls=subscribing(world).controls,
+            streams_url=str,
         )
     )
     return handlers
 
 
 def unjoined_handlers() -> StreamsHandlers:
-    return StreamsHandlers(backend=Deferred(), broadcaster=Spreading(), limits=Limits(), metrics=Metrics(), traces=None)
+    return StreamsHandlers(
+        backend=Deferred(),
+        broadcaster=Spreading(),
+        budget=ResponseBudget(Limits()),
+        limits=Limits(),
+        metrics=Metrics(),
+        traces=None,
+    )
 
 
 def grpc_server(address: Address = ANY_PORT, **overrides: Any) -> GrpcServer:

@@ -282,13 +282,13 @@ def test_a_reader_that_takes_nothing_is_sent_away() -> None:
 
     async def play() -> None:
         async with served(limits) as it:
-            follows = it.calls.follows
+            budget = it.world.app.budget
             await it.create()
             for _ in range(40):
                 await it.append(b"x" * 250 * KIB)
             stalled = [it.stub.Follow(pb.FollowRequest(path="s")) for _ in range(3)]
-            await until(lambda: follows.unsent_bytes > 0)
-            await until(lambda: follows.unsent_bytes == 0)
+            await until(lambda: budget.unsent_bytes > 0)
+            await until(lambda: budget.unsent_bytes == 0)
             assert list((await it.read(max_bytes=1)).bodies) == [b"x" * 250 * KIB]
             for each in stalled:
                 while isinstance(got := await taken(each), pb.Page):

@@ -1,7 +1,6 @@
 """A gateway that knows who asks: what each may do, and what the others are told."""
 
 import asyncio
-from random import Random
 
 import pytest
 
@@ -9,12 +8,12 @@ from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.auth.jwks import Keys
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.scopes import OPERATIONS
-from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.auth.factories import POLICY, SIGNING, minted
 from tests.support import asgi
 from tests.support.asgi import Exchange
+from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import WALL_START_MS, World, append, create, settle, simulate, started
 
 END_S = WALL_START_MS // 1000 + 3600
@@ -31,7 +30,7 @@ class Guarded:
         self.world = world
         self.guard = Guard(parse(policy), Keys(nothing, world.clock), world.clock)
         world.replace_streams(LocalStreams(world.driver.group, world.limits, guard=self.guard))
-        self.app = GatewayApp(world.streams, world.limits, world.clock, Random(1), Metrics(), self.guard)
+        self.app = http_app(world.streams, world.limits, world.clock, Metrics(), authenticator=self.guard)
 
     def begin(self, request: str, scope: str | None = None, **claims: object) -> Exchange:
         """``scope``: of the token that goes with it; None: there is none."""

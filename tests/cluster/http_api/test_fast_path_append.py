@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator
-from random import Random
 from typing import Any, cast
 
 import pytest
@@ -12,12 +11,12 @@ import pytest
 from durable_streams_cluster.api.future import Answer
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, NotFound, Outcome
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.http_server.harness import Client, Clock, World, run, serving, until
+from tests.support.http_stack import http_app
 
 
 class Streams:
@@ -51,11 +50,11 @@ class Served(World):
 
 
 @contextlib.asynccontextmanager
-async def served() -> AsyncIterator[Served]:
+async def served(origins: frozenset[bytes] | None = None) -> AsyncIterator[Served]:
     """A gateway that knows the path already: the first request to a path goes the long way."""
     streams, metrics = Streams(), Metrics()
-    app = GatewayApp(cast("Any", streams), Limits(), Clock(), Random(1), metrics)
-    async with serving(app, Limits()) as world:
+    app = http_app(cast("Any", streams), Limits(), Clock(), metrics)
+    async with serving(app, Limits(), origins) as world:
         found = cast("Served", world)
         found.streams, found.metrics = streams, metrics
         client = await world.connect()
@@ -137,8 +136,7 @@ async def test_the_answer_is_that_of_the_long_way() -> None:
 
 
 async def both_ways_agree(request: bytes, origins: frozenset[bytes] | None) -> None:
-    async with served() as world:
-        world.server.state.origins = origins
+    async with served(origins) as world:
         whole, late = await world.connect(), await world.connect()
         late.send(request[:-1])
         await until(lambda: bool(world.server.state.tasks))

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator
-from random import Random
 from typing import Any, cast
 
 import pytest
@@ -12,11 +11,11 @@ import pytest
 from durable_streams_cluster.api.interface import BadOffset, From, OffsetGone, Page, ReadRejected
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.http_server.harness import Client, Clock, World, run, serving, until
+from tests.support.http_stack import http_app
 from tests.support.records import alone
 
 PATH = "GET /v1/stream/s"
@@ -65,7 +64,7 @@ class Served(World):
 async def served() -> AsyncIterator[Served]:
     """A gateway that knows the path already: the first request to a path goes the long way."""
     streams, metrics = Streams(), Metrics()
-    app = GatewayApp(cast("Any", streams), Limits(), Clock(), Random(1), metrics)
+    app = http_app(cast("Any", streams), Limits(), Clock(), metrics)
     async with serving(app, Limits()) as world:
         found = cast("Served", world)
         found.streams, found.metrics = streams, metrics

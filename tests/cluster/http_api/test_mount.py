@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.http_api.mount import Entrance
+from durable_streams_cluster.http_api.mount import MountedApp, MountedFrontend
 from tests.support import asgi
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import World, content, settle, simulate, started
@@ -22,14 +22,14 @@ LIMITS = replace(Limits(), write_timeout_s=5)
 
 
 class Inside:
-    """A node behind an entrance."""
+    """A node behind a mounted application."""
 
-    def __init__(self, world: World, entrance: Entrance) -> None:
-        self.world, self.entrance = world, entrance
+    def __init__(self, world: World, mount: MountedApp) -> None:
+        self.world, self.mount = world, mount
 
     def begin(self, request: str) -> Exchange:
         exchange = asgi.parse(request)
-        exchange.begin(self.entrance)
+        exchange.begin(self.mount)
         return exchange
 
     async def ask(self, request: str) -> Exchange:
@@ -41,13 +41,12 @@ class Inside:
 @asynccontextmanager
 async def inside() -> AsyncIterator[Inside]:
     world = await started(limits=LIMITS)
-    it = Inside(world, Entrance(LIMITS))
-    it.entrance.attach(world.app)
-    await it.entrance.start()
+    it = Inside(world, MountedApp(LIMITS))
+    it.mount.start(world.app, world.app.budget)
     try:
         yield it
     finally:
-        await it.entrance.stop()
+        await it.mount.stop()
 
 
 def code(exchange: Exchange) -> tuple[int | None, str]:
@@ -57,7 +56,7 @@ def code(exchange: Exchange) -> tuple[int | None, str]:
 def test_before_the_start_and_after_the_end_it_answers_at_once() -> None:
     async def main() -> None:
         world = await started()
-        it = Inside(world, Entrance(LIMITS))
+        it = Inside(world, MountedApp(LIMITS))
 
         async def refused() -> None:
             answered = await it.ask(PUT)
@@ -68,26 +67,26 @@ def test_before_the_start_and_after_the_end_it_answers_at_once() -> None:
 
         await refused()
         for _ in range(2):
-            it.entrance.attach(world.app)
+            frontend = MountedFrontend(mount=it.mount, app=world.app, budget=world.app.budget)
             await refused()
-            await it.entrance.start()
+            await frontend.start()
             assert (await it.ask(PUT)).status in (200, 201)
-            await it.entrance.stop()
+            await frontend.stop()
             await refused()
 
     simulate(main)
 
 
 def test_another_event_loop_is_refused_and_nothing_is_touched() -> None:
-    entrance = Entrance(LIMITS)
+    mount = MountedApp(LIMITS)
 
     async def start() -> None:
-        entrance.attach((await started()).app)
-        await entrance.start()
+        app = (await started()).app
+        mount.start(app, app.budget)
 
     async def ask() -> None:
         exchange = asgi.parse(PUT)
-        exchange.begin(entrance)
+        exchange.begin(mount)
         await exchange.finish()
         assert exchange.status == 503
         assert b"another event loop" in exchange.body
@@ -98,7 +97,7 @@ def test_another_event_loop_is_refused_and_nothing_is_touched() -> None:
 
 def test_what_else_a_server_asks_for() -> None:
     async def main() -> None:
-        entrance, sent = Entrance(LIMITS), []
+        mount, sent = MountedApp(LIMITS), []
 
         async def send(message: Any) -> None:
             sent.append(message["type"])
@@ -106,8 +105,8 @@ def test_what_else_a_server_asks_for() -> None:
         async def receive() -> Any:
             return {"type": "lifespan.shutdown" if sent else "lifespan.startup"}
 
-        await entrance({"type": "lifespan"}, receive, send)
-        await entrance({"type": "websocket"}, receive, send)
+        await mount({"type": "lifespan"}, receive, send)
+        await mount({"type": "websocket"}, receive, send)
         assert sent == ["lifespan.startup.complete", "lifespan.shutdown.complete", "websocket.close"]
 
     simulate(main)
@@ -140,7 +139,7 @@ def test_the_stream_is_the_same_however_the_path_comes(scope: dict[str, Any]) ->
             made = exchange.scope()
             del made["raw_path"]
             exchange.scope = lambda _="": made | scope  # type: ignore[method-assign, misc]
-            exchange.begin(it.entrance)
+            exchange.begin(it.mount)
             await exchange.finish()
             assert exchange.status == 201, exchange.body
             assert await content(it.world, "a/b \u00e9%") == b"x"
@@ -159,7 +158,7 @@ def test_a_path_that_is_no_text_is_refused() -> None:
             exchange = asgi.parse("GET /\n\n")
             made = exchange.scope() | {"path": "/v1/stream/\udcff", "raw_path": None}
             exchange.scope = lambda _="": made  # type: ignore[method-assign, misc]
-            exchange.begin(it.entrance)
+            exchange.begin(it.mount)
             await exchange.finish()
             assert exchange.status == 400
             assert b"is not UTF-8" in exchange.body
@@ -175,9 +174,9 @@ def test_who_is_inside_is_waited_for_and_nobody_comes_in_meanwhile() -> None:
         async with inside() as it:
             await it.ask(PUT)
             late = Exchange("POST", b"/v1/stream/s", [(b"content-type", b"text/plain")], [])
-            late.begin(it.entrance)
+            late.begin(it.mount)
             await settle()
-            draining = asyncio.ensure_future(it.entrance.drain(60))
+            draining = asyncio.ensure_future(it.mount.drain(60))
             await settle()
             assert (await it.ask(PUT)).status == 503
             assert not draining.done()
@@ -198,7 +197,7 @@ def test_what_does_not_come_to_its_end_is_told_what_is_known() -> None:
             tail = it.begin("GET /v1/stream/s?offset=-1&live=sse\n\n")
             await settle()
             assert tail.status == 200
-            assert not await it.entrance.drain(3)
+            assert not await it.mount.drain(3)
             for each in (*writes, poll, tail):
                 assert each.done
                 await each.finish()
@@ -226,7 +225,7 @@ def test_a_server_that_cancels_a_request_ends_it() -> None:
             with pytest.raises(asyncio.CancelledError):
                 await tail.finish()
             assert it.world.metrics.live_readers["sse"] == 0
-            assert not it.entrance._inside
+            assert not it.mount._in_flight
 
     simulate(main)
 
@@ -244,12 +243,12 @@ def test_a_reader_that_takes_nothing_is_counted_and_then_let_go() -> None:
                     await asyncio.Event().wait()
 
             began_ms = it.world.clock.steady_ms()
-            reading = asyncio.ensure_future(it.entrance(exchange.scope(), exchange._receive, send))
+            reading = asyncio.ensure_future(it.mount(exchange.scope(), exchange._receive, send))
             await settle()
-            assert it.entrance.unsent_bytes == 1
+            assert it.world.app.budget.unsent_bytes == 1
             await reading
             assert it.world.clock.steady_ms() - began_ms == 5_000
-            assert it.entrance.unsent_bytes == 0
+            assert it.world.app.budget.unsent_bytes == 0
             assert taken == ["http.response.start", "http.response.body"]
 
     simulate(main)

@@ -18,7 +18,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from random import Random
 
 import pytest
 
@@ -28,6 +27,7 @@ from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.streams.commands import Trim
 from tests.support import asgi
 from tests.support.datadriven import Command, run_script, scripts
+from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import JumpingLoop, World, settle, simulate, started
 
 METHODS = {*["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH", "BREW"]}
@@ -35,9 +35,7 @@ METHODS = {*["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH", "BREW"]
 
 def build_app(world: World, public_url: str | None = None) -> GatewayApp:
     routes = partial(http_routes, world.streams)
-    return GatewayApp(
-        world.streams, world.limits, world.clock, Random(1), world.metrics, public_url=public_url, extensions=[routes]
-    )
+    return http_app(world.streams, world.limits, world.clock, world.metrics, public_url=public_url, extensions=[routes])
 
 
 class Client:

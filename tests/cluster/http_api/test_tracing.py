@@ -2,7 +2,6 @@
 
 import contextlib
 from collections.abc import AsyncIterator, Sequence
-from random import Random
 from typing import Any, cast
 
 from opentelemetry.sdk.trace import ReadableSpan
@@ -10,11 +9,11 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 from opentelemetry.trace import SpanKind
 
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.http_api.tracing import Traced
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.http_api.test_fast_path_append import Streams, post
 from tests.cluster.http_server.harness import Client, Clock, World, run, serving, until
+from tests.support.http_stack import http_app
 from tests.support.spans import Kept, attributes
 
 PARENT = f"traceparent: 00-{7:032x}-{9:016x}-01\r\n".encode()
@@ -24,7 +23,7 @@ ROUTE = "/v1/stream/{path}"
 @contextlib.asynccontextmanager
 async def served(kept: Kept) -> AsyncIterator[tuple[World, Streams, Client]]:
     streams = Streams()
-    app = GatewayApp(cast("Any", streams), Limits(), Clock(), Random(1), Metrics())
+    app = http_app(cast("Any", streams), Limits(), Clock(), Metrics())
     async with serving(Traced(app, kept.traces), Limits()) as world:
         yield world, streams, await world.connect()
 

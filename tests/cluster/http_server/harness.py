@@ -10,7 +10,7 @@ import uvloop
 
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_server.connection import Connection
-from durable_streams_cluster.http_server.server import HttpServer
+from tests.support.http_stack import http_server
 
 SMALL = replace(Limits(), max_header_bytes=512, max_target_bytes=128, max_connections=4)
 GET = b"GET /v1/stream/x HTTP/1.1\r\nhost: a\r\n\r\n"
@@ -71,9 +71,9 @@ class Client:
 class World:
     """A server, its clock, and the clients of one test."""
 
-    def __init__(self, app: Any, limits: Limits) -> None:
+    def __init__(self, app: Any, limits: Limits, origins: frozenset[bytes] | None) -> None:
         self.clock = Clock()
-        self.server = HttpServer(app, "127.0.0.1", 0, limits, clock=self.clock)
+        self.server = http_server(app, "127.0.0.1", 0, limits, origins=origins, clock=self.clock)
         self.clients: list[Client] = []
 
     async def connect(self) -> Client:
@@ -104,8 +104,8 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 @contextlib.asynccontextmanager
-async def serving(app: Any, limits: Limits = SMALL) -> AsyncIterator[World]:
-    world = World(app, limits)
+async def serving(app: Any, limits: Limits = SMALL, origins: frozenset[bytes] | None = None) -> AsyncIterator[World]:
+    world = World(app, limits, origins)
     await world.server.start()
     try:
         yield world

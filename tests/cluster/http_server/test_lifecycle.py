@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.common.errors import ConfigError
-from durable_streams_cluster.http_server.server import HttpServer
 from tests.cluster.http_server.harness import GET, SMALL, Gate, echo, run, serving, until
+from tests.support.http_stack import http_server
 
 
 @run
@@ -16,14 +16,14 @@ async def test_says_so_when_it_cannot_listen() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         with pytest.raises(ConfigError, match=rf"http: cannot listen on 127.0.0.1:{port}: the address is in use"):
-            await HttpServer(echo, "127.0.0.1", port, SMALL).start()
+            await http_server(echo, "127.0.0.1", port, SMALL).start()
     with pytest.raises(ConfigError, match=r"ops: cannot listen on 203.0.113.1:0: "):
-        await HttpServer(echo, "203.0.113.1", 0, SMALL, name="ops").start()
+        await http_server(echo, "203.0.113.1", 0, SMALL, name="ops").start()
 
 
 @run
 async def test_listens_on_every_address_of_a_name_with_one_port() -> None:
-    server = HttpServer(echo, "localhost", 0, SMALL)
+    server = http_server(echo, "localhost", 0, SMALL)
     await server.start()
     _, writer = await asyncio.open_connection("127.0.0.1", server.port)
     writer.close()
@@ -34,7 +34,7 @@ async def test_listens_on_every_address_of_a_name_with_one_port() -> None:
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
 @run
 async def test_the_wildcard_of_ipv6_takes_both() -> None:
-    server = HttpServer(echo, "::", 0, SMALL)
+    server = http_server(echo, "::", 0, SMALL)
     await server.start()
     for host in ("127.0.0.1", "::1"):
         _, writer = await asyncio.open_connection(host, server.port)
@@ -45,11 +45,11 @@ async def test_the_wildcard_of_ipv6_takes_both() -> None:
 
 @run
 async def test_the_port_is_free_again_after_a_stop() -> None:
-    first = HttpServer(echo, "127.0.0.1", 0, SMALL)
+    first = http_server(echo, "127.0.0.1", 0, SMALL)
     await first.start()
     await first.stop()
     await first.stop()
-    second = HttpServer(echo, "127.0.0.1", first.port, SMALL)
+    second = http_server(echo, "127.0.0.1", first.port, SMALL)
     await second.start()
     await second.stop()
 

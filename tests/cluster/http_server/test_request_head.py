@@ -9,6 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api.fast_path import Direct
 from durable_streams_cluster.http_server.connection import Connection
@@ -164,7 +165,7 @@ class Wire(asyncio.Transport):
 
 async def served(reads: list[tuple[bytes, bool]], *, learns: bool) -> tuple[list[tuple[object, ...]], bytes, bool]:
     app, wire = App(), Wire()
-    server = HttpServer(app, "127.0.0.1", 0, LIMITS, clock=Clock())
+    server = HttpServer(app, "127.0.0.1", 0, LIMITS, budget=ResponseBudget(LIMITS), origins=None, clock=Clock())
     connection = Connection(server._config, server.state)
     if not learns:
         connection.recall._misses = MAX_MISSES
@@ -274,7 +275,7 @@ class Counting(Connection):
 def test_a_head_is_parsed_once() -> None:
     async def parsed() -> tuple[int, int]:
         app = App()
-        server = HttpServer(app, "127.0.0.1", 0, LIMITS, clock=Clock())
+        server = HttpServer(app, "127.0.0.1", 0, LIMITS, budget=ResponseBudget(LIMITS), origins=None, clock=Clock())
         connection = Counting(server._config, server.state)
         connection.connection_made(Wire())
         for number in range(10):
@@ -288,7 +289,7 @@ def test_a_head_is_parsed_once() -> None:
 
 def test_a_client_whose_heads_differ_is_not_looked_at_for_ever() -> None:
     async def learns() -> bool:
-        server = HttpServer(App(), "127.0.0.1", 0, LIMITS, clock=Clock())
+        server = HttpServer(App(), "127.0.0.1", 0, LIMITS, budget=ResponseBudget(LIMITS), origins=None, clock=Clock())
         connection = Connection(server._config, server.state)
         connection.connection_made(Wire())
         for number in range(MAX_MISSES + 1):

@@ -205,8 +205,7 @@ async def test_pages_of_these_origins_may_read_answers_and_no_others() -> None:
         await send({"type": "http.response.start", "status": 200, "headers": [*COMMON, (b"content-length", b"0")]})
         await send({"type": "http.response.body", "body": b""})
 
-    async with serving(app) as world:
-        world.server.state.origins = frozenset([b"https://mine.test"])
+    async with serving(app, origins=frozenset([b"https://mine.test"])) as world:
         client = await world.connect()
         for origin, allowed in (("https://mine.test", "https://mine.test"), ("https://other.test", None), (None, None)):
             client.send(

@@ -136,7 +136,9 @@ class Wire(asyncio.Transport):
 
 def exchange(wire: Wire, method: str = "GET") -> Exchange:
     scope = cast("Any", {"method": method, "http_version": "1.1", "path": "/"})
-    return Exchange(scope, wire, FlowControl(wire), lambda: None, Outlet(), keep_alive=True, expect_100_continue=False)
+    return Exchange(
+        scope, wire, FlowControl(wire), lambda: None, Outlet(None), keep_alive=True, expect_100_continue=False
+    )
 
 
 START = {"type": "http.response.start", "status": 200}

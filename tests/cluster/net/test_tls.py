@@ -18,6 +18,7 @@ from durable_streams_cluster.net import listener
 from durable_streams_cluster.net.tls import Certificates
 from tests.cluster.auth.factories import looped
 from tests.support.certificates import Office
+from tests.support.http_stack import http_server
 
 LARGE = b"x" * 3_000_000
 
@@ -33,7 +34,7 @@ async def app(scope: dict[str, Any], _: Any, send: Any) -> None:
 
 @asynccontextmanager
 async def serving(certificates: Certificates, limits: Limits | None = None) -> AsyncIterator[HttpServer]:
-    server = HttpServer(app, "127.0.0.1", 0, limits or Limits(), secured=certificates)
+    server = http_server(app, "127.0.0.1", 0, limits or Limits(), secured=certificates)
     await server.start()
     try:
         yield server

@@ -30,6 +30,7 @@ from durable_streams_cluster.transport.interface import Nowhere, Transport
 from durable_streams_cluster.transport.send_queue import Kind
 from tests.cluster.grpc_api.harness import unjoined_handlers
 from tests.support.fake_followers import NEXT, OTHER, Followers
+from tests.support.http_stack import http_server
 from tests.support.virtual_time_node import SimulatedClock, SimulatedDisk, StallingKv, simulate
 
 N1 = NodeId("n1")
@@ -68,7 +69,7 @@ def one_of_three(transport: Transport, **limits: float) -> tuple[Serving, HttpSe
         broadcaster=Spreading(),
         transport=transport,
     )
-    http = HttpServer(serving.app, "127.0.0.1", 0, config.limits)
+    http = http_server(serving.app, "127.0.0.1", 0, config.limits)
     serving.attach(http)
     return serving, http
 

@@ -31,7 +31,7 @@ class ProxyService:
         responses, upstreams = self._responses, self._upstreams
         api = ProxyApi(self._config, gateway, responses, upstreams, self._clock)
         named = dict(self._config.routes)
-        routes = Routes(named, api, gateway, responses, self._streams, upstreams, gateway.crowd.page_bytes)
+        routes = Routes(named, api, gateway, responses, self._streams, upstreams, gateway.budget.page_bytes)
         return HttpRoutes(apis={paths.PROXY: api, paths.ROUTES: routes})
 
     async def finish(self, timeout_s: float) -> None:

@@ -5,7 +5,7 @@ A superset of the protocol: an array of events, one for each row, and the offset
 
 import asyncio
 
-from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import From, OffsetGone, Page, ReadRejected, Streams
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import MIB
@@ -29,9 +29,9 @@ AT_A_TIME = 2
 class States:
     """Answers such requests."""
 
-    def __init__(self, streams: Streams, crowd: Crowd) -> None:
+    def __init__(self, streams: Streams, budget: ResponseBudget) -> None:
         self._streams = streams
-        self._crowd = crowd
+        self._budget = budget
         self._turns = asyncio.Semaphore(AT_A_TIME)
 
     async def read(self, path: str, request: ReadRequest) -> Response:
@@ -54,7 +54,7 @@ class States:
             if len(events) % SLICE_ROWS == 0:
                 await asyncio.sleep(0)
         body = b"[%b]" % b",".join(events)
-        self._crowd.check(len(body))
+        self._budget.check(len(body))
         at = until if until is not None and until.position < page.next.position else page.next
         headers = [*COMMON, responses.next_offset(at), (b"cache-control", caching.NO_STORE)]
         if at == page.next:
@@ -67,7 +67,7 @@ class States:
         at: Offset | From = From.START
         rows, size = Folded(), 0
         while True:
-            page = await self._streams.read(path, at, self._crowd.page_bytes(), fresh=not size)
+            page = await self._streams.read(path, at, self._budget.page_bytes(), fresh=not size)
             if not isinstance(page, Page):
                 return page
             if not page.is_json:

@@ -16,7 +16,7 @@ from durable_streams_cluster.streams.metadata import is_json
 
 def http_routes(streams: Streams, gateway: Gateway) -> HttpRoutes:
     """Build the handler of ``?view=state``."""
-    return HttpRoutes(views={"state": States(streams, gateway.crowd).read})
+    return HttpRoutes(views={"state": States(streams, gateway.budget).read})
 
 
 def validate_events(command: Create | Append, policy: Policy) -> None:

@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl, urlencode
 from msgspec.structs import replace
 
 from durable_streams_client._internal import lib0
-from durable_streams_cluster.api.backpressure import Crowd
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import From, Page, Streams
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
@@ -52,7 +52,7 @@ class YjsApi:
         streams: Streams,
         writing: Writing,
         presence: Presence,
-        crowd: Crowd,
+        budget: ResponseBudget,
         limits: Limits,
         clock: Clock,
     ) -> None:
@@ -60,7 +60,7 @@ class YjsApi:
         self._streams = streams
         self._writing = writing
         self._presence = presence
-        self._crowd = crowd
+        self._budget = budget
         self._limits = limits
         self._clock = clock
 
@@ -180,7 +180,7 @@ class YjsApi:
         await request.send({"type": "http.response.body", "body": b""})
 
     async def _begin(self, request: Request, head: Response, *headers: tuple[bytes, bytes]) -> None:
-        self._crowd.check(PIECE_BYTES)
+        self._budget.check(PIECE_BYTES)
         start = {"type": "http.response.start", "status": head.status, "headers": [*head.headers, *headers]}
         await request.send(start)
 

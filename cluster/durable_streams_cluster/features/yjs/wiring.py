@@ -20,11 +20,11 @@ def _serve_documents(context: NodeContext | GatewayContext) -> Contribution:
     checker = Merger()
 
     def http_routes(gateway: Gateway) -> HttpRoutes:
-        live = LiveReads(rooms, gateway.crowd, limits, clock, context.rng, context.metrics)
+        live = LiveReads(rooms, gateway.budget, limits, clock, context.rng, context.metrics)
         gateway.visitors.on_change(live.judge_again)
         presence = Presence(gateway, streams, rooms, live, clock)
         writing = Writing(streams, checker, limits, clock)
-        return HttpRoutes(apis={PREFIX: YjsApi(gateway, streams, writing, presence, gateway.crowd, limits, clock)})
+        return HttpRoutes(apis={PREFIX: YjsApi(gateway, streams, writing, presence, gateway.budget, limits, clock)})
 
     # A room's name starts with the path of its document's log.
     return Contribution(http=[http_routes], topics={LOGS: rooms.hear}, tasks=[rooms.run], on_close=[checker.aclose])

@@ -13,10 +13,10 @@ from durable_streams_cluster.egress.client import Reply, UpstreamError
 from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.features.proxy import signed_urls
 from durable_streams_cluster.features.proxy.service import ProxyService
-from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.support import asgi
 from tests.support.asgi import Exchange
+from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import World, settle
 
 SECRET = "test-secret-key-for-development"
@@ -92,13 +92,13 @@ class Process:
             clock=world.clock,
             rng=Random(seed),
         )
-        self.app = GatewayApp(
+        self.app = http_app(
             world.streams,
             world.limits,
             world.clock,
-            Random(seed),
             Metrics(),
-            guard,
+            rng=Random(seed),
+            authenticator=guard,
             extensions=[self.proxy.http_routes],
         )
 

@@ -9,8 +9,8 @@ import pytest
 from durable_streams_cluster.api.interface import Control, Controlled
 from durable_streams_cluster.auth.principal import ANYONE
 from durable_streams_cluster.features.subscriptions.wiring import http_routes
-from durable_streams_cluster.http_api.app import GatewayApp
 from tests.support.asgi import Exchange
+from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import World, simulate, started
 
 AT = "/v1/stream/__ds/subscriptions"
@@ -36,7 +36,7 @@ def play(method: str, path: str, answer: Controlled | None = None) -> tuple[Cont
         world: World = await started()
         controls = Controls(answer or Controlled(200, b"{}"))
         routes = partial(http_routes, controls, Random(1))
-        world.app = GatewayApp(world.streams, world.limits, world.clock, Random(1), world.metrics, extensions=[routes])
+        world.app = http_app(world.streams, world.limits, world.clock, world.metrics, extensions=[routes])
         made = Exchange(method, path.encode(), HEADERS, [b"{}"])
         made.begin(world.app)
         await made.finish()

@@ -8,9 +8,9 @@ import pytest
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.features.interface import NodeContext
 from durable_streams_cluster.features.yjs.wiring import FEATURE
-from durable_streams_cluster.http_api.app import GatewayApp
 from tests.cluster.http_api.test_auth import Guarded
 from tests.support import asgi
+from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import World, settle, simulate, started
 
 DOC = "/v1/yjs/notes/docs/plan"
@@ -31,8 +31,8 @@ class Documents(Guarded):
             publish=lambda *_: None,
         )
         routes = FEATURE.on_node(context).http
-        self.app = GatewayApp(
-            world.streams, world.limits, world.clock, Random(1), world.metrics, self.guard, extensions=routes
+        self.app = http_app(
+            world.streams, world.limits, world.clock, world.metrics, authenticator=self.guard, extensions=routes
         )
 
 

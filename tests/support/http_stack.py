@@ -1,0 +1,46 @@
+"""Factories for the HTTP application and server, with the defaults that most tests want."""
+
+from collections.abc import Sequence
+from random import Random
+from typing import Any
+
+from durable_streams_cluster.api.backpressure import ResponseBudget
+from durable_streams_cluster.api.interface import Streams
+from durable_streams_cluster.auth.authenticator import Guard
+from durable_streams_cluster.common.clock import Clock
+from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.http_api.extensions import HttpExtension
+from durable_streams_cluster.http_server.server import App, HttpServer
+from durable_streams_cluster.telemetry.metrics import Metrics
+
+
+def http_app(
+    streams: Streams,
+    limits: Limits,
+    clock: Clock,
+    metrics: Metrics,
+    *,
+    authenticator: Guard | None = None,
+    rng: Random | None = None,
+    public_url: str | None = None,
+    extensions: Sequence[HttpExtension] = (),
+) -> GatewayApp:
+    return GatewayApp(
+        streams=streams,
+        authenticator=authenticator,
+        budget=ResponseBudget(limits),
+        limits=limits,
+        clock=clock,
+        rng=rng or Random(1),
+        metrics=metrics,
+        public_url=public_url,
+        extensions=extensions,
+    )
+
+
+def http_server(
+    app: App, host: str, port: int, limits: Limits, *, origins: frozenset[bytes] | None = None, **options: Any
+) -> HttpServer:
+    budget = app.budget if isinstance(app, GatewayApp) else ResponseBudget(limits)
+    return HttpServer(app, host, port, limits, budget=budget, origins=origins, **options)
