@@ -38,6 +38,9 @@ PEER_PROGRAMS = redis-server=redis-server redis-benchmark=redis-tools etcd=etcd-
 FREE_GIB = 8
 # A private temporary directory, because concurrent pytest runs delete each other's files in a shared one.
 export PYTEST_DEBUG_TEMPROOT = $(CURDIR)/.cache/tmp
+# Container images often set this. Without cached bytecode, collecting the tests takes 20 seconds longer, and every
+# server that a test starts compiles its source again.
+unexport PYTHONDONTWRITEBYTECODE
 
 # A virtual environment breaks when the checkout moves or its interpreter is removed. It is then recreated.
 VENV_OK := $(shell test "$$(cat $(VENV)/.serve 2>/dev/null)" = '$(CURDIR)' && $(BIN)/python -c '' 2>/dev/null && echo yes)
@@ -95,8 +98,7 @@ test-nightly: preflight node ## Everything else, in the parts below; needs root 
 
 nightly-simulation: sim ## Simulated clusters under faults (SEEDS=300)
 
-nightly-planted: dev ## Every planted bug must be caught
-	$(NIGHTLY)
+nightly-planted: planted ## Every planted bug must be caught
 
 nightly-conformance: node ## The official suite on the remaining topologies; tests of its runner
 	$(NIGHTLY) -n 3
@@ -254,7 +256,7 @@ $(VENV)/.serve: pyproject.toml $(if $(VENV_OK),,recreate-venv)
 $(VENV)/.dev: $(VENV)/.serve
 	@echo "$(VENV): installing the development dependencies"
 	@$(PIP_INSTALL) 'uv>=0.9'
-	@$(UV_INSTALL) --group dev --editable '.[all]'
+	@$(UV_INSTALL) --compile-bytecode --group dev --editable '.[all]'
 	@touch $@
 
 $(VENV)/.nightly $(VENV)/.bench: $(VENV)/.%: $(VENV)/.dev

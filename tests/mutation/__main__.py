@@ -1,43 +1,51 @@
-"""``python -m tests.mutation``: attack every planted bug; a table of what caught it, and after how many rounds.
-
-``docs/planted-bugs.md`` has such a table.
-"""
+"""Check that every planted bug is caught: run its recorded detector, and search for another only if that one passes."""
 
 import argparse
-import secrets
+import os
 import sys
-import tempfile
-import time
-from pathlib import Path
+import textwrap
+from concurrent.futures import ThreadPoolExecutor, as_completed
 
-from tests.mutation import CLUSTER, NODE, catch
+from tests.mutation.bugs import PATCHES, load_detectors, save_detectors
+from tests.mutation.detect import catch
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
-    parser.add_argument("bugs", nargs="*", metavar="BUG", choices=[[], *CLUSTER, *NODE], default=[])
+    parser.add_argument("bugs", nargs="*", metavar="BUG", choices=[[], *PATCHES], default=[], help="default: all")
+    parser.add_argument("--record", action="store_true", help="write new detectors to detectors.toml")
+    parser.add_argument("--limit", type=int, default=200, help="seeds or power cuts per search (default %(default)s)")
     parser.add_argument(
-        "--rounds", type=int, default=200, help="or seeds, at most (default %(default)s); 0: scripts alone"
+        "--jobs", type=int, default=os.cpu_count(), help="bugs to check at a time (default: one per core)"
     )
-    parser.add_argument("--seed", default=secrets.token_hex(4))
-    parser.add_argument("--processes", type=int, default=0, help="seeds at a time; as many as there are cores")
     options = parser.parse_args()
-    print(f"--rounds {options.rounds} --seed {options.seed}", flush=True)
-    rows, missed = [], 0
-    with tempfile.TemporaryDirectory(prefix="planted-") as place:
-        for bug in options.bugs or (*CLUSTER, *NODE):
-            began = time.monotonic()
-            caught = catch(
-                bug, Path(place) / bug, options.seed, options.rounds, say=lambda _: None, cores=options.processes
-            )
-            missed += not caught.what
-            rows.append((bug, caught, time.monotonic() - began))
-            print(f"{bug}: {caught.rounds or 'scripts'}: {caught.what or 'MISSED'}\n", flush=True)
-    print("| bug | rounds or seeds | seconds | caught by |\n|---|---|---|---|")
-    for bug, caught, seconds in rows:
-        shown = " ".join(caught.what.split())[:100] or "nothing"
-        print(f"| {bug.replace('_', ' ')} | {caught.rounds or 'script'} | {seconds:.0f} | {shown} |")
-    return int(missed > 0)
+    detectors, missed, changed = load_detectors(), [], 0
+    pool = ThreadPoolExecutor(options.jobs)
+    try:
+        checks = {pool.submit(catch, bug, detectors.get(bug), options.limit): bug for bug in options.bugs or PATCHES}
+        for check in as_completed(checks):
+            bug, error = checks[check], check.exception()
+            found = None if error else check.result()
+            if found is None:
+                missed.append(bug)
+                print(f"MISSED {bug}: {error or 'no detector fails'}", flush=True)
+                continue
+            print(f"caught {bug} = {found.detector}: {textwrap.shorten(found.failure, 120)}", flush=True)
+            if found.detector != detectors.get(bug):
+                changed += 1
+                print(f"  new detector; the recorded one is {detectors.get(bug)}", flush=True)
+                detectors[bug] = found.detector
+                if options.record:
+                    save_detectors(detectors)
+    finally:
+        pool.shutdown(cancel_futures=True)
+    if changed:
+        print(
+            f"{changed} new detectors",
+            "recorded" if options.record else "found: `make planted ARGS=--record` saves them",
+        )
+    print(f"planted: {len(checks) - len(missed)} passed, {len(missed)} failed", *missed, sep="\n")
+    return 1 if missed else 0
 
 
 if __name__ == "__main__":
