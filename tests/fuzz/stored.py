@@ -8,7 +8,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.errors import CorruptData
-from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import Entry, EntryKind, HardState, Member, Membership, entry_crc
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, Origin, Proposal
@@ -76,18 +76,18 @@ def turned(stored: bytes, bit: int) -> bytes:
 def check_sealed(data: bytes) -> None:
     """Entries and hard states: whatever their bytes, one that is read is one whose checksum was made for it."""
     draw = Draw(data)
-    group, index = draw.integer(2**32 - 1), draw.integer()
-    check_entry(draw, group, index)
-    check_hard_state(draw, group)
+    index = draw.integer()
+    check_entry(draw, index)
+    check_hard_state(draw)
     rest = draw.rest()
-    value_or_corrupt(lambda value: codecs.decode_entry(group, index, value), rest)
-    value_or_corrupt(lambda value: codecs.decode_hard_state(group, value), rest)
+    value_or_corrupt(lambda value: codecs.decode_entry(index, value), rest)
+    value_or_corrupt(codecs.decode_hard_state, rest)
     sealed = struct.pack(">BQI", codecs.FORMAT, len(rest), crc32(rest)) + rest
-    state = value_or_corrupt(lambda value: codecs.decode_hard_state(group, value), sealed)
+    state = value_or_corrupt(codecs.decode_hard_state, sealed)
     assert state is None or isinstance(state, HardState)
 
 
-def check_entry(draw: Draw, group: int, index: int) -> None:
+def check_entry(draw: Draw, index: int) -> None:
     bare = Entry(
         Term(draw.integer()),
         Index(index),
@@ -97,23 +97,22 @@ def check_entry(draw: Draw, group: int, index: int) -> None:
         draw.integer(),
         draw.chunk(),
     )
-    entry = replace(bare, crc=entry_crc(group, bare))
+    entry = replace(bare, crc=entry_crc(bare))
     stored = codecs.encode_entry(entry)
-    assert codecs.decode_entry(group, index, stored) == entry
+    assert codecs.decode_entry(index, stored) == entry
     bit, end = draw.integer(len(stored) * 8 - 1), draw.integer(len(stored) - 1)
     for damaged in (turned(stored, bit), stored[:end], stored + b"\0"):
-        assert value_or_corrupt(lambda value: codecs.decode_entry(group, index, value), damaged) is None, damaged
-    assert value_or_corrupt(lambda value: codecs.decode_entry(group ^ 1, index, value), stored) is None
-    assert value_or_corrupt(lambda value: codecs.decode_entry(group, index ^ 1, value), stored) is None
+        assert value_or_corrupt(lambda value: codecs.decode_entry(index, value), damaged) is None, damaged
+    assert value_or_corrupt(lambda value: codecs.decode_entry(index ^ 1, value), stored) is None
 
 
-def check_hard_state(draw: Draw, group: int) -> None:
+def check_hard_state(draw: Draw) -> None:
     state = HardState(Term(draw.integer()), draw.maybe(lambda: NodeId(draw.text())))
     stored = codecs.encode_hard_state(state)
-    assert codecs.decode_hard_state(group, stored) == state
+    assert codecs.decode_hard_state(stored) == state
     bit, end = draw.integer(len(stored) * 8 - 1), draw.integer(len(stored) - 1)
     for damaged in (turned(stored, bit), stored[:end], stored + b"\0"):
-        assert value_or_corrupt(lambda value: codecs.decode_hard_state(group, value), damaged) is None
+        assert value_or_corrupt(codecs.decode_hard_state, damaged) is None
 
 
 def check_keys(data: bytes) -> None:
@@ -130,9 +129,8 @@ def check_keys(data: bytes) -> None:
         value_or_corrupt(parse, data)
     one, two = drawn_place(draw), drawn_place(draw)
     slot, epoch, number, end = one
-    group = GroupId(draw.integer(2**32 - 1))
     wall, at_ms = draw.flag(), draw.integer()
-    assert keys.entry_index(keys.entry(group, end)) == end
+    assert keys.entry_index(keys.entry(end)) == end
     assert keys.record_end(keys.record(*one)) == end
     assert keys.stream_id(keys.stream_id_value(number)) == number
     assert keys.due_parts(keys.due(wall, at_ms, slot, epoch, number)) == (at_ms, slot, number)

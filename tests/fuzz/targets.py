@@ -177,7 +177,7 @@ _ALL = (
         stored.check_keys,
         (
             *seeds.NOISE,
-            b"E" + bytes(12),
+            b"E" + bytes(8),
             b"S" + bytes(14) + b"R" + bytes(8),
             b"W" + bytes(22),
             bytes(8),

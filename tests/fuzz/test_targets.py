@@ -84,7 +84,7 @@ PLANTED: list[tuple[str, object, str, object]] = [
     ("sse", sse, "control_event", lambda page, cursor: b'event: control\ndata: {"a":1}\n\n'),
     ("values", codecs, "record_time", lambda value: 0),
     ("sealed", codecs, "crc32", lambda data: 0),
-    ("sealed", codecs, "entry_crc", lambda group, entry: entry.crc),
+    ("sealed", codecs, "entry_crc", lambda entry: entry.crc),
     ("keys", keys, "_RECORD", Struct("<cHIQcQ")),
     ("keys", keys, "_unpack", lambda layout, data, what: layout.unpack(data)),
     ("wal", wal_recovery, "_ENDLESS", frozenset({5, 6, 7, 8})),

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.ids import GroupId
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import Family, Kv, WriteBatch
 from durable_streams_cluster.storage.stream_reader import StreamReader
@@ -24,7 +23,7 @@ PRODUCER = ("producer-id: p", "producer-epoch: 0")
 
 def plant(kv: Kv, path: str, tail: int) -> None:
     """Let the stream, as a node left it, end at ``tail`` (bytes) with the record "end"."""
-    view = StreamReader(kv, GroupId(1))
+    view = StreamReader(kv)
     ref = view.find(path)
     meta = view.meta(ref) if ref is not None else None
     assert ref is not None

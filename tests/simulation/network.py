@@ -6,7 +6,7 @@ from random import Random
 from typing import TYPE_CHECKING
 from zlib import crc32
 
-from durable_streams_cluster.common.ids import GroupId, NodeId
+from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import PeerLimits
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.raft import Message
@@ -248,7 +248,7 @@ class Network:
     def _double(self, link: Link, stream: Stream, payload: bytes) -> None:
         """What Raft's own messages say may be said twice; the other ones count on a transport that does not."""
         raft = [message for message in codec.unpack(payload).messages if isinstance(message, RAFT)]
-        for to, kind, again in codec.pack(Addressed(link[1], GroupId(1), message) for message in raft):
+        for to, kind, again in codec.pack(Addressed(link[1], message) for message in raft):
             assert to == link[1]
             self.counts["doubled"] += 1
             self._carry(link, stream, again, kind)

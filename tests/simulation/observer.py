@@ -36,11 +36,10 @@ from durable_streams_cluster.storage.kv import Delete, DeleteRange, Family, Put,
 if TYPE_CHECKING:
     from tests.simulation.node import Life, Node
 
-GROUP = 1
-STATE = keys.group_state(GROUP)
-HARD = keys.hard_state(GROUP)
+STATE = keys.APPLIED_STATE
+HARD = keys.HARD_STATE
 VOTE, TOLD = NodeId("a vote"), NodeId("a vote that is told")
-INSTALLS, MEMBERS = keys.installs(GROUP), keys.membership(GROUP)
+INSTALLS, MEMBERS = keys.INSTALLS, keys.MEMBERSHIP
 CHUNK = NodeId("a part of a snapshot")
 
 
@@ -148,11 +147,7 @@ class Observer:
 
     def _votes(self, node: "Node", batch: WriteBatch) -> None:
         for op in batch.ops:
-            if (
-                isinstance(op, Put)
-                and op.key == HARD
-                and decode_hard_state(GROUP, op.value).vote not in (None, node.name)
-            ):
+            if isinstance(op, Put) and op.key == HARD and decode_hard_state(op.value).vote not in (None, node.name):
                 self._voter = node
                 self._happened(VOTE)
 
@@ -166,7 +161,7 @@ class Observer:
             assert any(is_majority(keep, force.voters) for keep, force in zip(keepers, forces, strict=True)), (
                 f"{node} applied entry {index}, which not more than {max(keepers, key=len)} keep for sure"
             )
-            stamp = decode_entry(GROUP, index, entry).cluster_ms
+            stamp = decode_entry(index, entry).cluster_ms
             assert stamp >= self._stamp, f"cluster time goes back from {self._stamp} to {stamp} in entry {index}"
             self._stamp = stamp
 
@@ -219,7 +214,7 @@ class Observer:
         if isinstance(op, Put) and op.key != HARD:
             index = keys.entry_index(op.key)
             seen.log[index], seen.batch_of[index] = op.value, number
-            entry = decode_entry(GROUP, index, op.value)
+            entry = decode_entry(index, op.value)
             seen.changes.pop(index, None)
             if entry.kind is EntryKind.MEMBERSHIP:
                 seen.changes[index] = decode(entry.data)

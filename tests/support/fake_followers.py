@@ -20,7 +20,7 @@ from durable_streams_cluster.raft.messages import (
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.messages import Addressed, PeerMessage
-from durable_streams_cluster.replica.replica import ONLY_GROUP, Replica
+from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.transport import codec
 from durable_streams_cluster.transport.send_queue import Kind
 from tests.support.virtual_time_node import SimulatedClock, SimulatedDisk, StallingKv, new_driver, start_driver
@@ -60,7 +60,7 @@ class Followers:
     def deliver(self, sender: NodeId, message: Message) -> None:
         assert self.driver is not None
         incarnation = self.incarnations.get(sender, 0)
-        for _, _, payload in codec.pack([Addressed(HERE, ONLY_GROUP, message)]):
+        for _, _, payload in codec.pack([Addressed(HERE, message)]):
             asyncio.get_running_loop().call_soon(self.driver.deliver, sender, incarnation, payload)
 
     def _answer(self, to: NodeId, message: PeerMessage) -> Message | None:

@@ -11,7 +11,6 @@ from durable_streams_cluster.common.limits import DiskPlan, Limits
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica import unsafe_recovery
 from durable_streams_cluster.replica.bootstrap import cluster_of
-from durable_streams_cluster.replica.replica import ONLY_GROUP
 from durable_streams_cluster.replica.unsafe_recovery import Found, Held
 from durable_streams_cluster.storage import identity, keys, quarantine
 from durable_streams_cluster.storage.ballast import measure
@@ -75,7 +74,7 @@ def _look(path: Path) -> Found:
         with contextlib.closing(RocksLook.open(path)) as kv:
             stored = _identity(path, kv)
             quarantine.check(path)
-            held = unsafe_recovery.read_log(kv, ONLY_GROUP, stored.first_membership) if stored.begun else None
+            held = unsafe_recovery.read_log(kv, stored.first_membership) if stored.begun else None
             unsafe_recovery.read_data(kv)
             return _told(found, stored, held)
     except CorruptData as error:
@@ -110,7 +109,7 @@ def recover(found: Found, draw: Callable[[int], int], name: str | None = None) -
     kv = RocksKv.open(path, memory_budget=limits.memory_budget, flush_bytes=plan.flush_bytes, plan=plan)
     try:
         stored = _identity(path, kv)
-        held = unsafe_recovery.read_log(kv, ONLY_GROUP, stored.first_membership)
+        held = unsafe_recovery.read_log(kv, stored.first_membership)
         if (stored.incarnation, held) != (found.incarnation, found.held):
             raise StorageError(f"{path} was used since it was looked at. Nothing was changed. Next step: look again")
         made, batch = _become(kv, stored, held, draw, NodeId(name or stored.node))
@@ -136,7 +135,7 @@ def _become(
     former = held.membership.member(stored.node)
     member = Member(name, draw(2**63 - 1) + 1, former.address if former is not None else "")
     made = StoredIdentity(name, member.incarnation, cluster_of((member,)), begun=True)
-    batch = unsafe_recovery.go_on(kv, ONLY_GROUP, held, member, draw(LOST_GENERATIONS))
+    batch = unsafe_recovery.go_on(kv, held, member, draw(LOST_GENERATIONS))
     batch.put(Family.LOG, keys.REPLICA, member.incarnation.to_bytes(8, "big"))
     batch.put(Family.LOG, keys.RECOVERED, identity.encode(made))
     return made, batch

@@ -5,9 +5,6 @@ from typing import NewType
 NodeId = NewType("NodeId", str)
 """A node's configured name, e.g. ``n1``."""
 
-GroupId = NewType("GroupId", int)
-"""A Raft group; 1 holds every slot until placement moves some."""
-
 Term = NewType("Term", int)
 """A Raft term (thesis 3.3)."""
 

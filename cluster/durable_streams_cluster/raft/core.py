@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import election, follower, leader
 from durable_streams_cluster.raft import membership as members
 from durable_streams_cluster.raft.clock_skew import Clocks
@@ -59,7 +59,6 @@ class RaftCore:
 
     def __init__(
         self,
-        group: GroupId,
         own: ReplicaId,
         membership: Membership,
         hard_state: HardState,
@@ -72,7 +71,6 @@ class RaftCore:
         """A node's core, as it starts.
 
         Args:
-            group: Which group.
             own: Who this replica is.
             membership: As of what is applied.
             hard_state: As of the disk.
@@ -84,7 +82,7 @@ class RaftCore:
         """
         settings = settings or Settings()
         self.log = RaftLog(reader, applied, settings.cache_bytes)
-        self._state = RaftState(group, own, membership, hard_state, self.log, settings, random)
+        self._state = RaftState(own, membership, hard_state, self.log, settings, random)
         self.level = FEATURE_LEVEL
         """With which a leader writes entries."""
         self.lives = Lives()
@@ -323,9 +321,8 @@ class RaftCore:
         return made
 
     def _append(self, kind: EntryKind, data: bytes, cluster_ms: int, wall_ms: int) -> EntryId:
-        state = self._state
         bare = Entry(self.term, Index(self.log.last + 1), kind, self.level, cluster_ms, wall_ms, data)
-        seal = entry_crc(state.group, bare)
+        seal = entry_crc(bare)
         self.log.append(Entry(bare.term, bare.index, kind, self.level, cluster_ms, wall_ms, data, seal))
         return EntryId(bare.term, bare.index)
 

@@ -1,6 +1,6 @@
 """Values of the Raft core: entries, hard state, membership, and the messages between nodes.
 
-Every message carries the term of its sender when it was made. Who sent it, to which group, in which cluster and from
+Every message carries the term of its sender when it was made. Who sent it, in which cluster and from
 which incarnation, is known of what brings it (``runtime.peers``); one from elsewhere never gets here.
 """
 
@@ -76,12 +76,12 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
     membership: Membership
 
 
-_SEAL = Layout(">QQIBHQQ")
+_SEAL = Layout(">QQBHQQ")
 
 
-def entry_crc(group: int, entry: Entry) -> int:
-    """CRC-32 over term, index, group, kind, feature level, stamps and data."""
-    head = _SEAL.pack(entry.term, entry.index, group, entry.kind, entry.feature_level, entry.cluster_ms, entry.wall_ms)
+def entry_crc(entry: Entry) -> int:
+    """CRC-32 over term, index, kind, feature level, stamps and data."""
+    head = _SEAL.pack(entry.term, entry.index, entry.kind, entry.feature_level, entry.cluster_ms, entry.wall_ms)
     return crc32(entry.data, crc32(head))
 
 

@@ -5,7 +5,7 @@ from enum import Enum
 
 import msgspec
 
-from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MIB
 from durable_streams_cluster.raft.clock_skew import Clocks
 from durable_streams_cluster.raft.log import RaftLog
@@ -55,7 +55,6 @@ class RaftState:
 
     def __init__(
         self,
-        group: GroupId,
         own: ReplicaId,
         membership: Membership,
         hard_state: HardState,
@@ -63,7 +62,6 @@ class RaftState:
         settings: Settings,
         random: Callable[[int], int],
     ) -> None:
-        self.group = group
         self.node, self._incarnation = own
         self.memberships = Memberships(membership)
         self.voters: tuple[NodeId, ...]

@@ -1,6 +1,6 @@
 """Replicas tell each other what ``divergence`` hashed."""
 
-from durable_streams_cluster.common.ids import GroupId, NodeId
+from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import RaftCore, Role
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.messages import Addressed, StateHash
@@ -11,8 +11,7 @@ from durable_streams_cluster.replica.state_hash import ENCODING, Hashes
 class Comparing:
     """Of one group."""
 
-    def __init__(self, group: GroupId, core: RaftCore, build: str) -> None:
-        self._group = group
+    def __init__(self, core: RaftCore, build: str) -> None:
         self._core = core
         self._build = f"{build}/{ENCODING}"
         """Others that encode what they do in another way have other hashes of it."""
@@ -29,7 +28,7 @@ class Comparing:
         core, members = self._core, self._core.membership
         for hashed in hashes.compare(members.voters, leads=core.role is Role.LEADER):
             told = StateHash(self._build, hashed)
-            effects.outbox += [Addressed(node, self._group, told) for node in members.nodes if node != core.node]
+            effects.outbox += [Addressed(node, told) for node in members.nodes if node != core.node]
         if hashes.differs:
             effects.events += hashes.differs
             hashes.differs = []

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Generic, NamedTuple
 
-from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import (
     AppendEntries,
     Begun,
@@ -99,7 +99,6 @@ class Group(Generic[W, R]):
 
     def __init__(
         self,
-        group: GroupId,
         identity: ReplicaIdentity,
         kv: KvView,
         now: Now,
@@ -107,13 +106,11 @@ class Group(Generic[W, R]):
         random: Callable[[int], int],
         settings: Settings | None = None,
     ) -> None:
-        self.id = group
         self.identity = identity
-        self.store = StreamStore(kv, group)
-        self.log = RaftLogStore(kv, group)
+        self.store = StreamStore(kv)
+        self.log = RaftLogStore(kv)
         applied = self.store.applied
         self.core = RaftCore(
-            group,
             ReplicaId(identity.node, identity.instance_id),
             self.store.membership() or identity.initial_membership,
             self.log.hard_state(),
@@ -130,7 +127,7 @@ class Group(Generic[W, R]):
         self.lead = Lead(self.core, self.log, self.time, self.levels, self._own)
         self.intake = Intake()
         self._applier = Applier(self.store, self._own, self.levels)
-        self._comparing = Comparing(group, self.core, identity.version)
+        self._comparing = Comparing(self.core, identity.version)
         self._count_members()
         self.members = Members(self.core)
         self._barriers = Barriers[R](identity.run_id)
@@ -145,8 +142,8 @@ class Group(Generic[W, R]):
         """Messages that wait for a hand-over to be durable."""
         self.released: list[Addressed] = []  # Of these, what may be sent now.
         self._kept = KeptLog(self.log.sizes())
-        self._sender = Sender(kv, group, self.store.committed)
-        self._receiver = Receiver(kv, group)
+        self._sender = Sender(kv, self.store.committed)
+        self._receiver = Receiver(kv)
         self._arrived: Arrived | None = None
         """A snapshot, whole in the store: the next turn installs it."""
         self._late: tuple[Entry, ...] = ()
@@ -373,7 +370,7 @@ class Group(Generic[W, R]):
 
     def _install(self, effects: Effects[W], ready: Ready | None, arrived: Arrived, now: Now) -> None:
         """Go on from a snapshot, if the core takes it; then nothing else is applied in this turn."""
-        answer = Addressed(arrived.sender, self.id, arrived.answer)
+        answer = Addressed(arrived.sender, arrived.answer)
         if ready is None or ready.snapshot is None:
             self._receiver.forget()
             effects.outbox.append(answer)
@@ -396,10 +393,10 @@ class Group(Generic[W, R]):
         self._parked.append((ready.number, [answer]))
 
     def _tell(self, effects: Effects[W], to: NodeId, message: PeerMessage) -> None:
-        effects.outbox.append(Addressed(to, self.id, message))
+        effects.outbox.append(Addressed(to, message))
 
     def _addressed(self, messages: tuple[Outgoing, ...]) -> list[Addressed]:
-        return [Addressed(each.to, self.id, each.message) for each in messages]
+        return [Addressed(each.to, each.message) for each in messages]
 
     # ----------------------------------------------------------------------------------------------- leading, or not
 

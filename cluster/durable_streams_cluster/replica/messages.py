@@ -4,7 +4,7 @@ from enum import IntEnum
 
 import msgspec
 
-from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import AppendReply, EntryId, HeartbeatReply, Message, VoteReply
 from durable_streams_cluster.replica.state_hash import Hashed
 from durable_streams_cluster.storage.codecs import Proposal
@@ -110,5 +110,4 @@ class Addressed(msgspec.Struct, frozen=True):
     """A message, and who gets it."""
 
     to: NodeId
-    group: GroupId
     message: PeerMessage

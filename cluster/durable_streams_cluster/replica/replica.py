@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Generic
 
-from durable_streams_cluster.common.ids import GroupId, NodeId
+from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import AppendReply, Settings
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.effects import Abandoned, Effects
@@ -14,9 +14,6 @@ from durable_streams_cluster.replica.proposals import W
 from durable_streams_cluster.replica.read_barrier import Barrier, R
 from durable_streams_cluster.storage.kv import KvView, WriteBatch
 from durable_streams_cluster.streams.commands import Command
-
-ONLY_GROUP = GroupId(1)
-"""Every slot is on this group until placement moves some (DESIGN: Partitions)."""
 
 
 class Replica(Generic[W, R]):
@@ -31,7 +28,7 @@ class Replica(Generic[W, R]):
         random: Callable[[int], int],
         settings: Settings | None = None,
     ) -> None:
-        self.group = Group[W, R](ONLY_GROUP, identity, kv, now, random=random, settings=settings)
+        self.group = Group[W, R](identity, kv, now, random=random, settings=settings)
 
     def tick(self) -> None:
         """Time passed: elections, heartbeats."""

@@ -13,7 +13,7 @@ from collections.abc import Collection
 import msgspec
 
 from durable_streams_cluster.common.errors import CorruptData
-from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.raft import EntryId, Membership
 from durable_streams_cluster.replica.messages import ChunkTaken, SnapshotChunk
@@ -64,10 +64,10 @@ class SnapshotInstalled(msgspec.Struct, frozen=True):
 
 
 class _Sending:
-    def __init__(self, kv: KvView, group: GroupId, view: StreamReader, attempt: int) -> None:
+    def __init__(self, kv: KvView, view: StreamReader, attempt: int) -> None:
         self.last = EntryId(Term(view.applied.term), Index(view.applied.index))
         self.attempt = attempt
-        self.export = Export(kv, group, view.epoch)
+        self.export = Export(kv, view.epoch)
         self.number = 0
         self.finished = False
         self.unanswered: deque[SnapshotChunk] = deque()
@@ -130,10 +130,9 @@ def _bytes_of(chunk: SnapshotChunk) -> int:
 class Sender:
     """The leader's side; at most one snapshot to each follower."""
 
-    def __init__(self, kv: KvView, group: GroupId, view: StreamReader) -> None:
+    def __init__(self, kv: KvView, view: StreamReader) -> None:
         """``view`` tells, between two turns, what the store holds."""
         self._kv = kv
-        self._group = group
         self._view = view
         self._attempts = 0
         self._sending: dict[NodeId, _Sending] = {}
@@ -155,7 +154,7 @@ class Sender:
     def begin(self, to: NodeId) -> None:
         """Send the state as it is in the store now."""
         self._attempts += 1
-        self._sending[to] = _Sending(self._kv, self._group, self._view, self._attempts)
+        self._sending[to] = _Sending(self._kv, self._view, self._attempts)
 
     def chunks(self, term: Term) -> list[tuple[NodeId, SnapshotChunk]]:
         """A piece for each follower that may get one."""
@@ -251,10 +250,9 @@ class _Arriving:
 class Receiver:
     """The follower's side, and the sweeping after it."""
 
-    def __init__(self, kv: KvView, group: GroupId) -> None:
+    def __init__(self, kv: KvView) -> None:
         self._kv = kv
-        self._group = group
-        value = kv.get(Family.DATA, keys.installs(group))
+        value = kv.get(Family.DATA, keys.INSTALLS)
         self._installs = codecs.decode_installs(value) if value is not None else Installs()
         self._arriving: _Arriving | None = None
         self._sweep: Sweep | None = None if self._installs.swept else Sweep(kv)
@@ -309,11 +307,11 @@ class Receiver:
         applied: AppliedState | None = None
         membership: Membership | None = None
         for key, value in arriving.own:
-            if key == keys.group_state(self._group):
+            if key == keys.APPLIED_STATE:
                 applied = codecs.decode_applied(value)
-            elif key[:1] == b"O" and keys.group_of(key) == self._group:
+            elif key[:1] == b"O":
                 sessions[keys.session_origin(key)] = codecs.decode_session(value)
-            elif key == keys.membership(self._group):
+            elif key == keys.MEMBERSHIP:
                 membership = codecs.decode_membership(value)
             else:
                 raise CorruptData(f"a snapshot of {arriving.of[0]} has the key {key[:16].hex()}")
@@ -323,12 +321,12 @@ class Receiver:
 
     def install(self, batch: WriteBatch, arrived: Arrived) -> None:
         """Make it what is shown: in ``batch``, whole or not at all."""
-        batch.put(Family.DATA, keys.group_state(self._group), codecs.encode_applied(arrived.applied))
-        batch.delete_range(Family.DATA, *keys.sessions(self._group))
+        batch.put(Family.DATA, keys.APPLIED_STATE, codecs.encode_applied(arrived.applied))
+        batch.delete_range(Family.DATA, *keys.sessions())
         for origin, session in arrived.sessions.items():
-            batch.put(Family.DATA, keys.session(self._group, origin), codecs.encode_session(session))
+            batch.put(Family.DATA, keys.session(origin), codecs.encode_session(session))
         if arrived.membership is not None:
-            batch.put(Family.DATA, keys.membership(self._group), codecs.encode_membership(arrived.membership))
+            batch.put(Family.DATA, keys.MEMBERSHIP, codecs.encode_membership(arrived.membership))
         self._note(batch, Installs(arrived.epoch, self._installs.newest, swept=False))
         self.forget()
 
@@ -373,4 +371,4 @@ class Receiver:
 
     def _note(self, batch: WriteBatch, installs: Installs) -> None:
         self._installs = installs
-        batch.put(Family.DATA, keys.installs(self._group), codecs.encode_installs(installs))
+        batch.put(Family.DATA, keys.INSTALLS, codecs.encode_installs(installs))

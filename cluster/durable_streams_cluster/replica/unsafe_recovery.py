@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.errors import CorruptData, FromNewerBuild
-from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import FEATURE_LEVEL, Entry, EntryId, EntryKind, HardState, Member, Membership
 from durable_streams_cluster.raft.membership import REMEMBERED, decode
 from durable_streams_cluster.raft.messages import entry_crc
@@ -58,12 +58,11 @@ class Found(msgspec.Struct, frozen=True):
     """Why nothing of it can be used."""
 
 
-def read_log(kv: KvView, group: GroupId, first: Membership) -> Held:
+def read_log(kv: KvView, first: Membership) -> Held:
     """Read the whole log, so that damage anywhere in it is met, and tell what there is.
 
     Args:
         kv: The store.
-        group: The one to tell of.
         first: Who belonged to it before its log said anything.
 
     Raises:
@@ -71,12 +70,12 @@ def read_log(kv: KvView, group: GroupId, first: Membership) -> Held:
         FromNewerBuild: the log has what this build does not know.
 
     """
-    log, store = RaftLogStore(kv, group), StreamStore(kv, group)
+    log, store = RaftLogStore(kv), StreamStore(kv)
     applied = EntryId(Term(store.applied.term), Index(store.applied.index))
     membership, last, expected = store.membership() or first, applied, log.first
-    for entry in _entries(kv, group, Index(0)):
+    for entry in _entries(kv, Index(0)):
         if entry.index != expected or (entry.index > last.index + 1 and entry.index > applied.index):
-            raise CorruptData(f"the log of group {group} has entry {entry.index} where entry {expected} belongs")
+            raise CorruptData(f"the log has entry {entry.index} where entry {expected} belongs")
         if entry.feature_level > FEATURE_LEVEL:
             raise FromNewerBuild(
                 f"log entry {entry.index} needs feature level {entry.feature_level}, this build knows {FEATURE_LEVEL}: "
@@ -103,9 +102,9 @@ def read_data(kv: KvView) -> None:
         pass
 
 
-def _entries(kv: KvView, group: GroupId, after: Index) -> Iterator[Entry]:
-    for key, value in kv.scan(Family.LOG, keys.entry(group, after + 1), keys.entry(group, keys.MAX_U64)):
-        yield codecs.decode_entry(group, keys.entry_index(key), value)
+def _entries(kv: KvView, after: Index) -> Iterator[Entry]:
+    for key, value in kv.scan(Family.LOG, keys.entry(after + 1), keys.entry(keys.MAX_U64)):
+        yield codecs.decode_entry(keys.entry_index(key), value)
 
 
 # ------------------------------------------------------------------------------------------------ which one goes on
@@ -221,7 +220,7 @@ def _are(nodes: Sequence[str]) -> str:
 # ------------------------------------------------------------------------------------------------ going on
 
 
-def go_on(kv: KvView, group: GroupId, held: Held, member: Member, drawn: int) -> WriteBatch:
+def go_on(kv: KvView, held: Held, member: Member, drawn: int) -> WriteBatch:
     """What makes a store that of a cluster of one, in a single batch.
 
     The state as of the last applied entry is what a snapshot would have brought: nobody is ever sent an older entry,
@@ -229,7 +228,6 @@ def go_on(kv: KvView, group: GroupId, held: Held, member: Member, drawn: int) ->
 
     Args:
         kv: The store.
-        group: The only one.
         held: What the store holds.
         member: This node under its new incarnation: the whole membership.
         drawn: See ``eras.after_loss``.
@@ -240,31 +238,31 @@ def go_on(kv: KvView, group: GroupId, held: Held, member: Member, drawn: int) ->
 
     """
     batch = WriteBatch()
-    applied = StreamStore(kv, group).applied
-    for entry in _entries(kv, group, held.applied.index):
+    applied = StreamStore(kv).applied
+    for entry in _entries(kv, held.applied.index):
         if entry.kind is EntryKind.COMMANDS:
             continue
         if entry.index == applied.index + 1:
             # It changes nothing in the state. So the first entry of all is behind the cut, whatever was applied.
             applied = replace(applied, index=entry.index, term=entry.term, cluster_ms=entry.cluster_ms)
         elif entry.kind is EntryKind.MEMBERSHIP:
-            batch.put(Family.LOG, keys.entry(group, entry.index), codecs.encode_entry(_emptied(group, entry)))
-    batch.delete_range(Family.LOG, keys.entry(group, 0), keys.entry(group, applied.index + 1))
+            batch.put(Family.LOG, keys.entry(entry.index), codecs.encode_entry(_emptied(entry)))
+    batch.delete_range(Family.LOG, keys.entry(0), keys.entry(applied.index + 1))
     applied = replace(applied, group=after_loss(applied.group, drawn))
     former = held.membership
     gone = (*former.removed, *(each.incarnation for each in former.members if each.incarnation))
     membership = Membership((member,), gone[-REMEMBERED:])
-    batch.put(Family.DATA, keys.group_state(group), codecs.encode_applied(applied))
-    batch.put(Family.DATA, keys.membership(group), codecs.encode_membership(membership))
+    batch.put(Family.DATA, keys.APPLIED_STATE, codecs.encode_applied(applied))
+    batch.put(Family.DATA, keys.MEMBERSHIP, codecs.encode_membership(membership))
     hard_state = HardState(Term(max(held.term, held.last.term) + 1))
-    batch.put(Family.LOG, keys.hard_state(group), codecs.encode_hard_state(hard_state))
+    batch.put(Family.LOG, keys.HARD_STATE, codecs.encode_hard_state(hard_state))
     return batch
 
 
-def _emptied(group: GroupId, entry: Entry) -> Entry:
+def _emptied(entry: Entry) -> Entry:
     """An entry that does nothing, in the place of one with a membership of the old cluster."""
-    return _sealed(group, replace(entry, kind=EntryKind.NOOP, data=b""))
+    return _sealed(replace(entry, kind=EntryKind.NOOP, data=b""))
 
 
-def _sealed(group: GroupId, entry: Entry) -> Entry:
-    return replace(entry, crc=entry_crc(group, entry))
+def _sealed(entry: Entry) -> Entry:
+    return replace(entry, crc=entry_crc(entry))

@@ -12,7 +12,6 @@ from durable_streams_cluster.common.limits import DiskPlan
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import cluster_of
-from durable_streams_cluster.replica.replica import ONLY_GROUP
 from durable_streams_cluster.storage import keys, quarantine
 from durable_streams_cluster.storage.ballast import measure
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity, recovered
@@ -81,7 +80,7 @@ def open_alone(config: Config) -> Opened:
 
 
 def _check_alone(config: Config, kv: Kv, stored: StoredIdentity) -> None:
-    membership = StreamStore(kv, ONLY_GROUP).membership() or stored.first_membership
+    membership = StreamStore(kv).membership() or stored.first_membership
     if membership.nodes != (stored.node,):
         names = ", ".join(membership.nodes) or "it has not learned which"
         raise ConfigError(
@@ -177,7 +176,7 @@ def identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
             f"{config.data_dir} is about to begin a cluster with {', '.join(each.node for each in stored.record)}, "
             "which may have begun it. Next step: give --initial-cluster as before; or name an empty --data-dir"
         )
-    membership = StreamStore(kv, ONLY_GROUP).membership() or stored.first_membership
+    membership = StreamStore(kv).membership() or stored.first_membership
     if len(names) > 1 and len(stored.record) == 1 and membership.nodes == (stored.node,):
         # Were it refused, a node that was started anew before the first of the others came would stay down.
         log.warning(

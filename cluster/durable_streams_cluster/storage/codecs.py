@@ -180,7 +180,7 @@ def encode_entry(entry: Entry) -> bytes:
     return header + entry.data
 
 
-def decode_entry(group: int, index: int, value: bytes) -> Entry:
+def decode_entry(index: int, value: bytes) -> Entry:
     """Read an entry and verify its CRC.
 
     Raises:
@@ -188,15 +188,15 @@ def decode_entry(group: int, index: int, value: bytes) -> Entry:
 
     """
     if len(value) < _ENTRY.size or value[0] != FORMAT:
-        raise CorruptData(f"log entry {index} of group {group} has an unknown format or is cut short")
+        raise CorruptData(f"log entry {index} has an unknown format or is cut short")
     _, kind, feature, term, cluster_ms, wall_ms, crc = _ENTRY.unpack_from(value)
     data = value[_ENTRY.size :]
     try:
         entry = Entry(Term(term), Index(index), EntryKind(kind), feature, cluster_ms, wall_ms, data, crc)
     except ValueError:
-        raise CorruptData(f"log entry {index} of group {group} is of unknown kind {kind}") from None
-    if entry_crc(group, entry) != crc:
-        raise CorruptData(f"log entry {index} of group {group} does not match its checksum: the disk changed it")
+        raise CorruptData(f"log entry {index} is of unknown kind {kind}") from None
+    if entry_crc(entry) != crc:
+        raise CorruptData(f"log entry {index} does not match its checksum: the disk changed it")
     return entry
 
 
@@ -209,7 +209,7 @@ def encode_hard_state(state: HardState) -> bytes:
 _hard_state = msgspec.msgpack.Decoder(HardState)
 
 
-def decode_hard_state(group: int, value: bytes) -> HardState:
+def decode_hard_state(value: bytes) -> HardState:
     """See :func:`encode_hard_state`.
 
     Raises:
@@ -217,14 +217,12 @@ def decode_hard_state(group: int, value: bytes) -> HardState:
 
     """
     if len(value) < _HARD_STATE.size or value[0] != FORMAT:
-        raise CorruptData(f"the term and vote of group {group} have an unknown format")
+        raise CorruptData("the term and vote have an unknown format")
     _, length, crc = _HARD_STATE.unpack_from(value)
     body = value[_HARD_STATE.size :]
     if len(body) != length or crc32(body) != crc:
-        raise CorruptData(
-            f"the term and vote of group {group} do not match their checksum. Next step: restore this node"
-        )
+        raise CorruptData("the term and vote do not match their checksum. Next step: restore this node")
     try:
         return _hard_state.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise CorruptData(f"the term and vote of group {group} cannot be read: {error}") from error
+        raise CorruptData(f"the term and vote cannot be read: {error}") from error

@@ -5,8 +5,8 @@ Family LOG (entries live until they are compacted):
 ====================================  =====================================================================
 key                                   value
 ====================================  =====================================================================
-``E`` group:u32 index:u64             Raft entry: header and commands (``codecs.encode_entry``)
-``H`` group:u32                       hard state: term, vote (``codecs.encode_hard_state``)
+``E`` index:u64                       Raft entry: header and commands (``codecs.encode_entry``)
+``H``                                 hard state: term, vote (``codecs.encode_hard_state``)
 ``N``                                 incarnation:u64; whose store this is (``identity``)
 ``R``                                 what the file ``identity`` has to say, once the store was recovered alone
 ====================================  =====================================================================
@@ -14,10 +14,10 @@ key                                   value
 Family DATA:
 
 ====================================  =====================================================================
-``I`` group:u32                       install epochs (``codecs.Installs``)
-``C`` group:u32                       membership (``codecs.encode_membership``), once it was changed
-``G`` group:u32                       applied index and term, cluster time, counters (``codecs.AppliedState``)
-``O`` group:u32 origin:u64            which commands of an origin were applied (``codecs.Session``)
+``I``                                 install epochs (``codecs.Installs``)
+``C``                                 membership (``codecs.encode_membership``), once it was changed
+``G``                                 applied index and term, cluster time, counters (``codecs.AppliedState``)
+``O`` origin:u64                      which commands of an origin were applied (``codecs.Session``)
 ``L`` path 00 epoch:u32               slot:u16 id:u64; the paths in order, for listing
 ``S`` slot:u16 epoch:u32 0:u64 path   id:u64; which stream is at a path
 ``S`` slot epoch id:u64 ``M``         stream meta (``codecs.encode_meta``)
@@ -46,9 +46,12 @@ SLOTS = 16384
 
 REPLICA = b"N"
 RECOVERED = b"R"
+HARD_STATE = b"H"
+APPLIED_STATE = b"G"
+MEMBERSHIP = b"C"
+INSTALLS = b"I"
 
-_ENTRY = Struct(">cIQ")
-_GROUP = Struct(">cI")
+_ENTRY = Struct(">cQ")
 _STREAM = Struct(">cHIQ")
 _RECORD = Struct(">cHIQcQ")
 _DUE = Struct(">cQHIQ")
@@ -80,39 +83,14 @@ def slot_of(path: str) -> int:
     return int.from_bytes(blake2b(path.encode(), digest_size=8).digest(), "big") % SLOTS
 
 
-def entry(group: int, index: int) -> bytes:
+def entry(index: int) -> bytes:
     """Key of a Raft entry."""
-    return _ENTRY.pack(b"E", group, index)
+    return _ENTRY.pack(b"E", index)
 
 
 def entry_index(key: bytes) -> int:
     """The index in an entry's key; raises ``CorruptData``."""
-    return int(_unpack(_ENTRY, key, "the key of a log entry")[2])
-
-
-def hard_state(group: int) -> bytes:
-    """Key of a group's term and vote."""
-    return _GROUP.pack(b"H", group)
-
-
-def group_state(group: int) -> bytes:
-    """Key of a group's applied state."""
-    return _GROUP.pack(b"G", group)
-
-
-def membership(group: int) -> bytes:
-    """Key of who belongs to a group."""
-    return _GROUP.pack(b"C", group)
-
-
-def installs(group: int) -> bytes:
-    """Key of a group's install epochs."""
-    return _GROUP.pack(b"I", group)
-
-
-def group_of(key: bytes) -> int:
-    """The group in a key that is a group's own; raises ``CorruptData``."""
-    return int(_unpack(_GROUP, key[:5], "the key of a group")[1])
+    return int(_unpack(_ENTRY, key, "the key of a log entry")[1])
 
 
 def epoch_of(key: bytes) -> int | None:
@@ -141,19 +119,19 @@ def _epoch_place(key: bytes) -> int | None:
             return None
 
 
-def session(group: int, origin: int) -> bytes:
+def session(origin: int) -> bytes:
     """Key of what is known of an origin's commands."""
-    return _ENTRY.pack(b"O", group, origin)
+    return _ENTRY.pack(b"O", origin)
 
 
-def sessions(group: int) -> tuple[bytes, bytes]:
-    """The range of the keys of all origins of a group."""
-    return session(group, 0), session(group, MAX_U64) + b"\0"
+def sessions() -> tuple[bytes, bytes]:
+    """The range of the keys of all origins."""
+    return session(0), session(MAX_U64) + b"\0"
 
 
 def session_origin(key: bytes) -> int:
     """The origin in a key; raises ``CorruptData``."""
-    return int(_unpack(_ENTRY, key, "the key of a session")[2])
+    return int(_unpack(_ENTRY, key, "the key of a session")[1])
 
 
 def path(slot: int, epoch: int, text: str) -> bytes:

@@ -6,7 +6,6 @@ Removes what other install epochs left behind: the state before a snapshot, or o
 from struct import Struct
 from zlib import crc32
 
-from durable_streams_cluster.common.ids import GroupId
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import Family, KvView, WriteBatch
 from durable_streams_cluster.storage.stream_store import drop_stream
@@ -20,9 +19,8 @@ _SIZES = Struct(">II")
 class Export:
     """The state as of now, in slices. It keeps what is deleted meanwhile on disk: drop it when done."""
 
-    def __init__(self, kv: KvView, group: GroupId, epoch: int) -> None:
+    def __init__(self, kv: KvView, epoch: int) -> None:
         """``epoch``: under which the state is stored here."""
-        self._group = group
         self._epoch = epoch
         self._pairs = kv.scan(Family.DATA, b"", b"\xff")
         self._ahead = next(self._pairs, None)
@@ -42,7 +40,7 @@ class Export:
         for _ in range(max_pairs):
             if self._ahead is None:
                 break
-            if _belongs(self._ahead[0], self._group, self._epoch):
+            if _belongs(self._ahead[0], self._epoch):
                 size += len(self._ahead[0]) + len(self._ahead[1])
                 if taken and size > max_bytes:
                     break
@@ -51,9 +49,9 @@ class Export:
         return tuple(taken)
 
 
-def _belongs(key: bytes, group: GroupId, epoch: int) -> bool:
+def _belongs(key: bytes, epoch: int) -> bool:
     if is_of_group(key):
-        return keys.group_of(key) == group and key[:1] != b"I"
+        return key != keys.INSTALLS
     return keys.epoch_of(key) == epoch
 
 

@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import NamedTuple, TypeVar
 
-from durable_streams_cluster.common.ids import GroupId
 from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, Installs
@@ -69,9 +68,9 @@ class _ProducerCache:
 class StreamReader:
     """The committed side: a ``StreamView`` over what is written."""
 
-    def __init__(self, kv: KvView, group: GroupId) -> None:
+    def __init__(self, kv: KvView) -> None:
         self._kv = kv
-        value = kv.get(_DATA, keys.installs(group))
+        value = kv.get(_DATA, keys.INSTALLS)
         self.epoch = (codecs.decode_installs(value) if value is not None else Installs()).current
         """The install epoch of what is shown (``keys``)."""
         self._slots: OrderedDict[str, int] = OrderedDict()
@@ -79,7 +78,7 @@ class StreamReader:
         self._metas: OrderedDict[StreamRef, StreamMeta] = OrderedDict()
         self._producers = _ProducerCache()
         self._accounts: OrderedDict[str, Account] = OrderedDict()
-        value = kv.get(_DATA, keys.group_state(group))
+        value = kv.get(_DATA, keys.APPLIED_STATE)
         self.applied = codecs.decode_applied(value) if value is not None else AppliedState()
 
     def slot_of(self, path: str) -> int:

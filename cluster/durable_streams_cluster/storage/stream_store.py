@@ -12,7 +12,6 @@ from itertools import chain, islice
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.ids import GroupId
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.raft import Membership
 from durable_streams_cluster.storage import codecs, keys
@@ -112,10 +111,9 @@ _NO_SESSIONS: Mapping[int, Session | None] = {}
 class StreamStore:
     """The turn side: what was staged since the last ``commit`` lies over ``committed``."""
 
-    def __init__(self, kv: KvView, group: GroupId) -> None:
-        self.committed = StreamReader(kv, group)
+    def __init__(self, kv: KvView) -> None:
+        self.committed = StreamReader(kv)
         self._kv = kv
-        self._group = group
         self._epoch = self.committed.epoch
         self._applied = self.committed.applied
         self._paths: dict[str, StreamRef | None] = {}
@@ -214,19 +212,19 @@ class StreamStore:
 
     def sessions(self) -> dict[int, Session]:
         """By origin, as stored."""
-        start, end = keys.sessions(self._group)
+        start, end = keys.sessions()
         return {
             keys.session_origin(key): codecs.decode_session(value) for key, value in self._kv.scan(_DATA, start, end)
         }
 
     def membership(self) -> Membership | None:
         """Who belongs to the group, as of the last entry that is applied; None if it was never changed."""
-        value = self._kv.get(_DATA, keys.membership(self._group))
+        value = self._kv.get(_DATA, keys.MEMBERSHIP)
         return codecs.decode_membership(value) if value is not None else None
 
     def know_members(self, batch: WriteBatch, membership: Membership) -> None:
         """Who belongs to the group from here on."""
-        batch.put(_DATA, keys.membership(self._group), codecs.encode_membership(membership))
+        batch.put(_DATA, keys.MEMBERSHIP, codecs.encode_membership(membership))
 
     def finish(
         self,
@@ -240,9 +238,9 @@ class StreamStore:
         """End the turn's batch with what was deferred and how far it comes: atomic with the writes themselves."""
         for origin, session in sessions.items():
             if session is None:
-                batch.delete(_DATA, keys.session(self._group, origin))
+                batch.delete(_DATA, keys.session(origin))
             else:
-                batch.put(_DATA, keys.session(self._group, origin), codecs.encode_session(session))
+                batch.put(_DATA, keys.session(origin), codecs.encode_session(session))
         for ref, meta in self._metas.items():
             if meta is not None:
                 batch.put(_DATA, keys.meta(ref.slot, self._epoch, ref.id), codecs.encode_meta(meta))
@@ -252,7 +250,7 @@ class StreamStore:
                 key = keys.producer(ref.slot, self._epoch, ref.id, producer_id)
                 batch.put(_DATA, key, codecs.encode_producer(state))
         self._applied = AppliedState(index, term, cluster_ms, self._applied.group, level)
-        batch.put(_DATA, keys.group_state(self._group), codecs.encode_applied(self._applied))
+        batch.put(_DATA, keys.APPLIED_STATE, codecs.encode_applied(self._applied))
 
     def _settle(self, batch: WriteBatch) -> None:
         """Bring the accounts of owners to where their streams are."""

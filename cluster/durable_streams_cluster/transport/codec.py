@@ -1,6 +1,6 @@
 """What replicas tell each other, to bytes and back. Pure.
 
-A payload is a msgpack array: format, group, messages. Fields are only ever added at the end of a message, with a
+A payload is a msgpack array: format, messages. Fields are only ever added at the end of a message, with a
 default, and a message of an unknown kind makes the whole payload unreadable: nothing is sent that others do not know.
 """
 
@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from durable_streams_cluster.common.errors import CorruptData
-from durable_streams_cluster.common.ids import GroupId, NodeId
+from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, MIB, PeerLimits
 from durable_streams_cluster.raft import (
     AppendEntries,
@@ -38,7 +38,6 @@ class Packet(msgspec.Struct, frozen=True, array_like=True):
     """What a payload holds."""
 
     format: int
-    group: GroupId
     messages: list[PeerMessage]
 
 
@@ -48,11 +47,11 @@ _decoder = msgspec.msgpack.Decoder(Packet)
 
 def pack(outbox: Iterable[Addressed]) -> Iterator[tuple[NodeId, Kind, bytes]]:
     """Payloads for what is to be sent; to one peer in this order, but what is urgent or very large apart."""
-    waiting: dict[tuple[NodeId, Kind, GroupId], tuple[list[PeerMessage], int]] = {}
-    for to, group, message in ((each.to, each.group, each.message) for each in outbox):
+    waiting: dict[tuple[NodeId, Kind], tuple[list[PeerMessage], int]] = {}
+    for to, message in ((each.to, each.message) for each in outbox):
         size = size_of(message)
         kind = kind_of(message, size)
-        key = (to, kind, group)
+        key = (to, kind)
         messages, total = waiting.get(key, ([], 0))
         # A node that was stopped for a while answers all the heartbeats of that time at once.
         if messages and total + size > (URGENT_BYTES if kind is Kind.HEARTBEAT else PAYLOAD_BYTES):
@@ -64,9 +63,9 @@ def pack(outbox: Iterable[Addressed]) -> Iterator[tuple[NodeId, Kind, bytes]]:
         yield _payload(key, messages)
 
 
-def _payload(key: tuple[NodeId, Kind, GroupId], messages: list[PeerMessage]) -> tuple[NodeId, Kind, bytes]:
-    to, kind, group = key
-    return to, kind, _encoder.encode(Packet(FORMAT, group, messages))
+def _payload(key: tuple[NodeId, Kind], messages: list[PeerMessage]) -> tuple[NodeId, Kind, bytes]:
+    to, kind = key
+    return to, kind, _encoder.encode(Packet(FORMAT, messages))
 
 
 def unpack(payload: bytes) -> Packet:
@@ -85,7 +84,7 @@ def unpack(payload: bytes) -> Packet:
     for message in packet.messages:
         if isinstance(message, AppendEntries):
             for entry in message.entries:
-                if entry_crc(packet.group, entry) != entry.crc:
+                if entry_crc(entry) != entry.crc:
                     raise CorruptData(f"log entry {entry.index} of another node does not match its checksum")
         if isinstance(message, SnapshotChunk) and pairs_crc(message.pairs) != message.crc:
             raise CorruptData(f"part {message.number} of a snapshot of another node does not match its checksum")

@@ -18,7 +18,6 @@ from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.raft import FEATURE_LEVEL, Entry, EntryKind, Member, Membership
 from durable_streams_cluster.raft.messages import entry_crc
 from durable_streams_cluster.replica import unsafe_recovery
-from durable_streams_cluster.replica.replica import ONLY_GROUP
 from durable_streams_cluster.server.open_store import identity
 from durable_streams_cluster.storage import codecs, io_errors, keys, quarantine
 from durable_streams_cluster.storage.data_dir import DataDir
@@ -154,8 +153,8 @@ def newer(data: Path) -> None:
     assert held is not None
     bare = Entry(held.term, Index(held.last.index + 1), EntryKind.COMMANDS, FEATURE_LEVEL + 1, 0, 0, b"")
     batch = WriteBatch()
-    text = codecs.encode_entry(replace(bare, crc=entry_crc(ONLY_GROUP, bare)))
-    batch.put(Family.LOG, keys.entry(ONLY_GROUP, bare.index), text)
+    text = codecs.encode_entry(replace(bare, crc=entry_crc(bare)))
+    batch.put(Family.LOG, keys.entry(bare.index), text)
     kv = RocksKv.open(data, memory_budget=64 * MIB)
     kv.write(batch)
     kv.close()

@@ -22,7 +22,6 @@ from durable_streams_cluster.raft import (
     entry_crc,
 )
 from durable_streams_cluster.replica.messages import Forward, Reason
-from durable_streams_cluster.replica.replica import ONLY_GROUP
 from durable_streams_cluster.storage.kv import Space
 from durable_streams_cluster.streams.commands import Delete
 from tests.support.fake_followers import NEXT, OTHER, Followers, leading
@@ -190,4 +189,4 @@ def test_a_follower_that_takes_nothing_says_so_once_and_tells_its_leader(caplog:
 
 def entry(term: Term, index: Index) -> Entry:
     bare = Entry(term, index, EntryKind.COMMANDS, 1, 0, 0, bytes(SCANT_BYTES + 1))
-    return replace(bare, crc=entry_crc(ONLY_GROUP, bare))
+    return replace(bare, crc=entry_crc(bare))

@@ -18,7 +18,6 @@ from durable_streams_cluster.raft import Entry, EntryId, EntryKind, Member, Memb
 from durable_streams_cluster.raft.membership import encode
 from durable_streams_cluster.raft.messages import NOTHING, AppendEntries, Heartbeat, entry_crc
 from durable_streams_cluster.replica.messages import Forward
-from durable_streams_cluster.replica.replica import ONLY_GROUP
 from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.streams.commands import Delete
 from tests.cluster.membership.harness import N1, N2, N3, place
@@ -32,7 +31,7 @@ TERM = Term(1)
 
 def membership(index: int, members: Membership) -> Entry:
     entry = Entry(TERM, Index(index), EntryKind.MEMBERSHIP, 1, 0, 0, encode(members))
-    return replace(entry, crc=entry_crc(ONLY_GROUP, entry))
+    return replace(entry, crc=entry_crc(entry))
 
 
 async def following(kv: StallingKv | None = None) -> tuple[Driver, Followers]:

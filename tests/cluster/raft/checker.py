@@ -2,7 +2,7 @@
 
 from zlib import crc32
 
-from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import (
     AppendEntries,
     AppendReply,
@@ -22,8 +22,6 @@ from durable_streams_cluster.raft import (
 )
 from durable_streams_cluster.raft.membership import decode
 from tests.cluster.raft.disk import Disk, Image, Machine
-
-GROUP = GroupId(1)
 
 
 class Checker:
@@ -85,7 +83,7 @@ class Checker:
             crc, before = self._seen.setdefault(EntryId(entry.term, entry.index), (entry.crc, previous))
             assert crc == entry.crc, f"two entries {entry.term}/{entry.index}"
             assert None in (before, previous) or before == previous, f"two pasts of {entry.term}/{entry.index}"
-            assert entry_crc(GROUP, entry) == entry.crc
+            assert entry_crc(entry) == entry.crc
             previous = entry.term
 
     def apply(self, machine: Machine, entry: Entry) -> Machine:

@@ -46,7 +46,7 @@ from durable_streams_cluster.raft import (
     changed,
     status,
 )
-from tests.cluster.raft.checker import GROUP, Checker
+from tests.cluster.raft.checker import Checker
 from tests.cluster.raft.disk import Batch, Disk, Image, Machine
 
 Link = tuple[NodeId, NodeId]
@@ -197,7 +197,6 @@ class Cluster:
         node.leads_in, node.stalled = Term(0), False
         durable = node.disk.durable
         node.running = RaftCore(
-            GROUP,
             ReplicaId(name),
             durable.machine.membership or Membership(),
             durable.hard_state,

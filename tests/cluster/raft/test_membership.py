@@ -28,7 +28,6 @@ from durable_streams_cluster.raft import (
     changed,
 )
 from durable_streams_cluster.raft.membership import REMEMBERED, Memberships, decode, encode, voters_apart
-from tests.cluster.raft.checker import GROUP
 from tests.cluster.raft.disk import Batch, Disk
 from tests.cluster.raft.history import N1, N2, N3, N4, cluster, elect, forge, pass_time, peace, write
 
@@ -228,7 +227,7 @@ def test_a_new_directory_does_not_take_the_place_of_the_one_before_it() -> None:
     roles = []
     for incarnation in (1, 7):
         disk = Disk(None)
-        core = RaftCore(GROUP, ReplicaId(N1, incarnation), Membership(), HardState(), disk, NOTHING, random=lambda _: 0)
+        core = RaftCore(ReplicaId(N1, incarnation), Membership(), HardState(), disk, NOTHING, random=lambda _: 0)
         core.step(N2, AppendEntries(Term(2), NOTHING, entries, Index(2)))
         for _ in range(200):
             core.tick()

@@ -18,9 +18,6 @@ from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.commands import Append, Command, Create
 from durable_streams_cluster.streams.outcomes import Outcome
 
-GROUP = 1
-
-
 _lives = itertools.count(1)
 
 
@@ -138,9 +135,9 @@ class Node:
     def entries(self) -> list[tuple[int, list[Command], int]]:
         """The stored log: index, commands, bytes of data."""
         found = []
-        for key, value in self.kv.scan(Family.LOG, keys.entry(GROUP, 0), keys.entry(GROUP, keys.MAX_U64)):
+        for key, value in self.kv.scan(Family.LOG, keys.entry(0), keys.entry(keys.MAX_U64)):
             index = keys.entry_index(key)
-            entry = decode_entry(GROUP, index, value)
+            entry = decode_entry(index, value)
             commands = [proposal.command for proposal in decode_proposals(entry.data)] if entry.data else []
             found.append((index, commands, len(entry.data)))
         return found

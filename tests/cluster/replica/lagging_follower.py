@@ -8,7 +8,7 @@ from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import Family
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.outcomes import Created
-from tests.cluster.replica.harness import GROUP, Node, append, create
+from tests.cluster.replica.harness import Node, append, create
 from tests.cluster.replica.three_replicas import Trio
 
 BODY = bytes(1_000)
@@ -41,7 +41,7 @@ def lagging(appends: int = 100) -> Trio:
 
 def everything(node: Node) -> dict[bytes, bytes]:
     """What the node shows, by key, as if it had never installed anything; and nothing else is stored."""
-    installs = node.kv.get(Family.DATA, keys.installs(GROUP))
+    installs = node.kv.get(Family.DATA, keys.INSTALLS)
     epoch = codecs.decode_installs(installs).current if installs is not None else 0
     found = {}
     for key, value in node.kv.scan(Family.DATA, b"", b"\xff"):

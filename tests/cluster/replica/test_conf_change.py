@@ -341,5 +341,5 @@ def test_another_directory_under_the_name_of_the_only_member_is_not_by_itself(di
     identity = ReplicaIdentity(
         node=N1, initial_membership=Membership((Member(N1, 7),)), run_id=1, instance_id=directory
     )
-    group = Group(1, identity, MemoryKv(), Now(0, 0), random=lambda _: 0)
+    group = Group(identity, MemoryKv(), Now(0, 0), random=lambda _: 0)
     assert (group.by_itself, group.alone) == (itself, itself)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MIB
 from durable_streams_cluster.raft import Entry, EntryId, EntryKind, Membership
 from durable_streams_cluster.raft.messages import AppendEntries, Heartbeat, TimeoutNow, entry_crc
@@ -56,7 +56,7 @@ class Follower:
         """The leader puts one into the log; in the second of two turns it is durable, and applied."""
         index = Index(self.last.index + 1)
         bare = Entry(TERM, index, EntryKind.COMMANDS, 1, 0, 0, encode_proposals([proposal]))
-        entry = Entry(TERM, index, EntryKind.COMMANDS, 1, 0, 0, bare.data, entry_crc(GroupId(1), bare))
+        entry = Entry(TERM, index, EntryKind.COMMANDS, 1, 0, 0, bare.data, entry_crc(bare))
         self.replica.deliver(LEADER, [AppendEntries(TERM, self.last, (entry,), index)])
         self.last = EntryId(TERM, index)
         return [self.turn() for _ in range(turns)][-1]

@@ -15,7 +15,7 @@ from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.kv import Family, Put, WriteBatch
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted
-from tests.cluster.replica.harness import GROUP, Node, append, create
+from tests.cluster.replica.harness import Node, append, create
 from tests.cluster.replica.three_replicas import Trio
 
 
@@ -71,7 +71,7 @@ def test_the_applied_index_is_in_the_batch_that_it_describes() -> None:
     node = Node().boot()
     node.done(create("s"))
     batch = node.batches[-1]
-    assert Put(Family.DATA, keys.group_state(GROUP), batch.ops[-1].value) == batch.ops[-1]
+    assert Put(Family.DATA, keys.APPLIED_STATE, batch.ops[-1].value) == batch.ops[-1]
     assert any(op.key.startswith(b"S") for op in batch.ops if isinstance(op, Put))
 
 
@@ -395,7 +395,7 @@ def test_a_turn_applies_no_more_than_it_can_write(monkeypatch: pytest.MonkeyPatc
     trio.tick(10)
     written = trio.nodes["n3"].batches[before:]
     assert max(len(batch.ops) for batch in written) < 100
-    assert len([batch for batch in written if keys.group_state(GROUP) in {op.key for op in puts(batch)}]) > 5
+    assert len([batch for batch in written if keys.APPLIED_STATE in {op.key for op in puts(batch)}]) > 5
     assert trio.nodes["n3"].replica.group.core.log.applied == trio.leader.replica.group.core.log.applied
     for number in range(30):
         assert trio.nodes["n3"].content(f"s{number}") is None

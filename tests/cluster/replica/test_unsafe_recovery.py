@@ -4,7 +4,6 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import AddLearner, EntryId, Member, Membership, Remove
-from durable_streams_cluster.replica.replica import ONLY_GROUP
 from durable_streams_cluster.replica.unsafe_recovery import Choice, Found, Held, choose, go_on, read_data, read_log
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.commands import Create
@@ -118,9 +117,9 @@ def test_what_may_be_lost_is_said() -> None:
 
 def gone_on(node: Node, drawn: int = 0) -> Node:
     """The node of a cluster of one that goes on from what ``node`` has in its store."""
-    held = read_log(node.kv, ONLY_GROUP, Membership.of("n1", "n2", "n3"))
+    held = read_log(node.kv, Membership.of("n1", "n2", "n3"))
     read_data(node.kv)
-    batch = go_on(node.kv, ONLY_GROUP, held, Member(N1, 77, "host:1"), drawn)
+    batch = go_on(node.kv, held, Member(N1, 77, "host:1"), drawn)
     return Node([*node.batches, batch], name="n1", voters=(), directory=77)
 
 

@@ -11,7 +11,6 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.raft import Member, Membership
 from durable_streams_cluster.replica.bootstrap import cluster_of
-from durable_streams_cluster.replica.replica import ONLY_GROUP
 from durable_streams_cluster.server import open_store
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
@@ -51,7 +50,7 @@ class Directory:
 
     def change(self, membership: Membership) -> None:
         batch = WriteBatch()
-        StreamStore(self.kv, ONLY_GROUP).know_members(batch, membership)
+        StreamStore(self.kv).know_members(batch, membership)
         self.kv.write(batch)
 
 
@@ -195,7 +194,7 @@ def test_one_of_several_is_not_opened_as_if_it_was_alone(tmp_path: Path, grew: b
     several = members(opened.stored.incarnation, 2, 3)
     if grew:
         batch = WriteBatch()
-        StreamStore(opened.kv, ONLY_GROUP).know_members(batch, Membership(several))
+        StreamStore(opened.kv).know_members(batch, Membership(several))
         opened.kv.write(batch)
         opened.kv.sync()
     else:

@@ -18,7 +18,6 @@ from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.raft import Member, Room
 from durable_streams_cluster.raft.messages import Heartbeat
 from durable_streams_cluster.replica.messages import Addressed, Forward
-from durable_streams_cluster.replica.replica import ONLY_GROUP
 from durable_streams_cluster.server.services import LEAST_S, Serving
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Space
@@ -91,7 +90,7 @@ async def listening(serving: Serving, http: HttpServer) -> tuple[asyncio.Task[No
 async def following(serving: Serving, http: HttpServer) -> tuple[asyncio.Task[None], str]:
     """The same, and n2 leads: it takes what is given to it."""
     begun = await listening(serving, http)
-    ((_, _, payload),) = codec.pack([Addressed(N1, ONLY_GROUP, Heartbeat(Term(1), Index(0), 0))])
+    ((_, _, payload),) = codec.pack([Addressed(N1, Heartbeat(Term(1), Index(0), 0))])
     serving.driver.deliver(N2, 2, payload)
     return begun
 

@@ -31,7 +31,6 @@ from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import Account
 from durable_streams_cluster.streams.view import GroupState, Record
 
-GROUP = 1
 FORK = c.Fork("src/é", Offset(2, 5), 3)
 META = StreamMeta(
     path="a/b",
@@ -77,7 +76,7 @@ COMMANDS = [
 
 def entry(kind: EntryKind, data: bytes, feature_level: int = 1) -> Entry:
     bare = Entry(Term(3), Index(7), kind, feature_level, 1_234, 1_750_000_000_000, data)
-    sealed = entry_crc(GROUP, bare)
+    sealed = entry_crc(bare)
     return Entry(Term(3), Index(7), kind, feature_level, 1_234, 1_750_000_000_000, data, sealed)
 
 
@@ -98,12 +97,12 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
     "hard state": (
         HardState(Term(3), NodeId("n1")),
         codecs.encode_hard_state(HardState(Term(3), NodeId("n1"))),
-        lambda value: codecs.decode_hard_state(GROUP, value),
+        codecs.decode_hard_state,
     ),
     "entry": (
         entry(EntryKind.COMMANDS, b"data"),
         codecs.encode_entry(entry(EntryKind.COMMANDS, b"data")),
-        lambda value: codecs.decode_entry(GROUP, 7, value),
+        lambda value: codecs.decode_entry(7, value),
     ),
     "record": (
         Record(7, b"body"),
@@ -134,7 +133,7 @@ GOLDEN = {
     "producer": "0193040592080c",
     "applied": "01950703cd04d2930a030006",
     "hard state": "0100000000000000050f0de39e9203a26e31",
-    "entry": "01020001000000000000000300000000000004d2000001977420dc00f4c32cee64617461",
+    "entry": "01020001000000000000000300000000000004d2000001977420dc009573a1bd64617461",
     "record": "0100000000000004d2626f6479",
     "records": "0200000000000004d200000001000000036f6e6574776f",
     "account": "019203cd04d2",
@@ -193,8 +192,8 @@ def test_text_that_is_not_utf_8_is_corrupt_data() -> None:
 @pytest.mark.parametrize("body", [b"", b"\x91", b"\x92\x01\xa1\xff", b"\x91" * 2_000, b"\x92\xa11\xc0"])
 def test_a_hard_state_that_is_none_is_corrupt_data_even_with_a_good_checksum(body: bytes) -> None:
     stored = struct.pack(">BQI", codecs.FORMAT, len(body), crc32(body)) + body
-    with pytest.raises(CorruptData, match="term and vote of group 1"):
-        codecs.decode_hard_state(GROUP, stored)
+    with pytest.raises(CorruptData, match="term and vote"):
+        codecs.decode_hard_state(stored)
 
 
 @given(st.sampled_from(sorted(STORED)), st.data())
@@ -239,10 +238,9 @@ def test_an_unknown_command_is_refused_not_skipped() -> None:
 
 def test_an_entry_is_read_only_as_what_it_is() -> None:
     stored = codecs.encode_entry(entry(EntryKind.NOOP, b""))
-    assert codecs.decode_entry(GROUP, 7, stored).kind is EntryKind.NOOP
-    for group, index in ((2, 7), (GROUP, 8)):
-        with pytest.raises(CorruptData, match="checksum"):
-            codecs.decode_entry(group, index, stored)
+    assert codecs.decode_entry(7, stored).kind is EntryKind.NOOP
+    with pytest.raises(CorruptData, match="checksum"):
+        codecs.decode_entry(8, stored)
 
 
 def test_an_entry_with_any_bit_turned_is_refused() -> None:
@@ -251,4 +249,4 @@ def test_an_entry_with_any_bit_turned_is_refused() -> None:
         damaged = bytearray(stored)
         damaged[bit // 8] ^= 1 << bit % 8
         with pytest.raises(CorruptData):
-            codecs.decode_entry(GROUP, 7, bytes(damaged))
+            codecs.decode_entry(7, bytes(damaged))

@@ -23,7 +23,7 @@ def made(kind: str, key: bytes, *parts: object) -> tuple[str, bytes, tuple[objec
 
 
 DATA_KEYS = st.one_of(
-    st.builds(lambda g: made("group", keys.group_state(g), g), U32),
+    st.just(made("group", keys.APPLIED_STATE)),
     st.builds(lambda p, e: made("listing", keys.listing(p, e), p, e), PATH, U32),
     st.builds(lambda s, e, p: made("path", keys.path(s, e, p), s, e, p), SLOT, U32, PATH),
     st.builds(lambda s: made("meta", keys.meta(*s), s), STREAM),
@@ -33,8 +33,8 @@ DATA_KEYS = st.one_of(
     st.builds(lambda w, at, s: made("due", keys.due(w, at, *s), w, at, s), st.booleans(), U64, STREAM),
 )
 LOG_KEYS = st.one_of(
-    st.builds(lambda g, i: made("entry", keys.entry(g, i), g, i), U32, U64),
-    st.builds(lambda g: made("hard state", keys.hard_state(g), g), U32),
+    st.builds(lambda i: made("entry", keys.entry(i), i), U64),
+    st.just(made("hard state", keys.HARD_STATE)),
 )
 
 
@@ -47,10 +47,10 @@ def test_two_things_never_have_one_key(family: st.SearchStrategy[tuple[str, byte
     differ()
 
 
-@given(U32, U64, U32, U64)
-def test_entries_sort_by_group_then_index(group: int, index: int, other_group: int, other_index: int) -> None:
-    one, other = keys.entry(group, index), keys.entry(other_group, other_index)
-    assert (one < other) == ((group, index) < (other_group, other_index))
+@given(U64, U64)
+def test_entries_sort_by_index(index: int, other_index: int) -> None:
+    one, other = keys.entry(index), keys.entry(other_index)
+    assert (one < other) == (index < (other_index))
     assert keys.entry_index(one) == index
 
 
@@ -123,9 +123,9 @@ def test_a_path_has_its_slot_for_ever(path: str, slot: int | None) -> None:
 def test_the_bytes_of_each_kind() -> None:
     """A change here is a change of what is on disk."""
     made_now = {
-        "entry": keys.entry(1, 2),
-        "hard state": keys.hard_state(1),
-        "group": keys.group_state(1),
+        "entry": keys.entry(2),
+        "hard state": keys.HARD_STATE,
+        "group": keys.APPLIED_STATE,
         "listing": keys.listing("a/b", 3),
         "path": keys.path(5, 3, "a/b"),
         "meta": keys.meta(5, 3, 7),
@@ -136,9 +136,9 @@ def test_the_bytes_of_each_kind() -> None:
     }
     stream = "530005000000030000000000000007"
     assert {kind: key.hex() for kind, key in made_now.items()} == {
-        "entry": "45000000010000000000000002",
-        "hard state": "4800000001",
-        "group": "4700000001",
+        "entry": "450000000000000002",
+        "hard state": "48",
+        "group": "47",
         "listing": "4c612f620000000003",
         "path": "530005000000030000000000000000612f62",
         "meta": stream + "4d",

@@ -3,31 +3,30 @@
 import pytest
 
 from durable_streams_cluster.common.errors import CorruptData
-from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import Entry, EntryKind, HardState, Ready, entry_crc
 from durable_streams_cluster.storage import keys, raft_log
 from durable_streams_cluster.storage.kv import Family, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 
-GROUP = GroupId(1)
 VOTE = HardState(Term(2), NodeId("n1"))
 
 
-def entry(index: int, term: int = 2, group: int = GROUP) -> Entry:
+def entry(index: int, term: int = 2) -> Entry:
     bare = Entry(Term(term), Index(index), EntryKind.COMMANDS, 1, 5, 6, b"data %d" % index)
-    return Entry(Term(term), Index(index), EntryKind.COMMANDS, 1, 5, 6, bare.data, entry_crc(group, bare))
+    return Entry(Term(term), Index(index), EntryKind.COMMANDS, 1, 5, 6, bare.data, entry_crc(bare))
 
 
-def stored(kv: MemoryKv, *indexes: int, hard_state: HardState | None = VOTE, group: GroupId = GROUP) -> RaftLogStore:
-    log, batch = RaftLogStore(kv, group), WriteBatch()
-    log.stage(batch, Ready(1, hard_state, entries=tuple(entry(index, group=group) for index in indexes)))
+def stored(kv: MemoryKv, *indexes: int, hard_state: HardState | None = VOTE) -> RaftLogStore:
+    log, batch = RaftLogStore(kv), WriteBatch()
+    log.stage(batch, Ready(1, hard_state, entries=tuple(entry(index) for index in indexes)))
     kv.write(batch)
     return log
 
 
 def test_an_empty_log() -> None:
-    log = RaftLogStore(MemoryKv(), GROUP)
+    log = RaftLogStore(MemoryKv())
     assert (log.first, log.last) == (1, 0)
     assert log.hard_state() == HardState()
     assert log.entry(Index(0)) is log.entry(Index(1)) is log.term(Index(1)) is None
@@ -35,7 +34,7 @@ def test_an_empty_log() -> None:
 
 def test_what_was_staged_and_written_is_read_back() -> None:
     kv = MemoryKv()
-    for log in (stored(kv, 1, 2, 3), RaftLogStore(kv, GROUP)):
+    for log in (stored(kv, 1, 2, 3), RaftLogStore(kv)):
         assert (log.first, log.last) == (1, 3)
         assert log.hard_state() == VOTE
         assert [log.entry(Index(index)) for index in range(5)] == [None, entry(1), entry(2), entry(3), None]
@@ -44,43 +43,31 @@ def test_what_was_staged_and_written_is_read_back() -> None:
 
 def test_staging_writes_nothing_by_itself_and_only_what_is_there() -> None:
     kv, batch = MemoryKv(), WriteBatch()
-    RaftLogStore(kv, GROUP).stage(batch, Ready(1, None, entries=()))
+    RaftLogStore(kv).stage(batch, Ready(1, None, entries=()))
     assert not batch
-    RaftLogStore(kv, GROUP).stage(batch, Ready(1, VOTE, entries=(entry(1),)))
+    RaftLogStore(kv).stage(batch, Ready(1, VOTE, entries=(entry(1),)))
     assert len(batch.ops) == 2
-    assert RaftLogStore(kv, GROUP).last == 0
-
-
-def test_groups_do_not_see_each_other() -> None:
-    kv = MemoryKv()
-    stored(kv, 1, 2)
-    stored(kv, 1, 2, 3, 4, group=GroupId(2), hard_state=HardState(Term(9), None))
-    assert RaftLogStore(kv, GROUP).last == 2
-    other = RaftLogStore(kv, GroupId(2))
-    assert (other.last, other.hard_state().term) == (4, 9)
-    assert RaftLogStore(kv, GroupId(3)).last == 0
+    assert RaftLogStore(kv).last == 0
 
 
 def test_compaction_drops_the_beginning_and_keeps_the_end() -> None:
     kv = MemoryKv()
     log = stored(kv, *range(1, 11))
-    stored(kv, *range(1, 4), group=GroupId(2))
     for keep_from in (6, 6, 3):  # never backwards
         batch = WriteBatch()
         log.compact(batch, Index(keep_from))
         kv.write(batch)
-    for each in (log, RaftLogStore(kv, GROUP)):
+    for each in (log, RaftLogStore(kv)):
         assert (each.first, each.last) == (6, 10)
         assert each.entry(Index(5)) is None
         assert each.entry(Index(6)) == entry(6)
-    assert RaftLogStore(kv, GroupId(2)).first == 1
 
 
 def test_a_log_that_is_empty_behind_a_snapshot_begins_with_the_next_entry() -> None:
     """Started anew in between, nothing says any more where it was: the entries before are not there to be sent."""
     kv = MemoryKv()
     log = stored(kv, 8, 9)
-    for each in (log, RaftLogStore(kv, GROUP)):
+    for each in (log, RaftLogStore(kv)):
         assert (each.first, each.last) == (8, 9)
         assert each.entry(Index(1)) is each.entry(Index(7)) is None
         assert each.entry(Index(8)) == entry(8)
@@ -90,18 +77,18 @@ def test_a_log_without_its_vote_is_refused() -> None:
     kv = MemoryKv()
     stored(kv, 1, hard_state=None)
     with pytest.raises(CorruptData, match="no term"):
-        RaftLogStore(kv, GROUP).hard_state()
+        RaftLogStore(kv).hard_state()
 
 
 def test_a_hole_is_refused() -> None:
     kv = MemoryKv()
     stored(kv, 1, 2, 4)
-    log = RaftLogStore(kv, GROUP)
-    with pytest.raises(CorruptData, match="entry 3 of group 1 is missing"):
+    log = RaftLogStore(kv)
+    with pytest.raises(CorruptData, match="entry 3 is missing"):
         log.entry(Index(3))
 
 
-@pytest.mark.parametrize("key", [keys.entry(GROUP, 2), keys.hard_state(GROUP)], ids=["entry", "hard state"])
+@pytest.mark.parametrize("key", [keys.entry(2), keys.HARD_STATE], ids=["entry", "hard state"])
 def test_damage_is_told(key: bytes) -> None:
     kv = MemoryKv()
     stored(kv, 1, 2, 3)
@@ -110,7 +97,7 @@ def test_damage_is_told(key: bytes) -> None:
     batch = WriteBatch()
     batch.put(Family.LOG, key, bytes(value))
     kv.write(batch)
-    log = RaftLogStore(kv, GROUP)
+    log = RaftLogStore(kv)
     with pytest.raises(CorruptData, match="checksum"):
         _ = log.entry(Index(2)), log.hard_state()
 
@@ -119,7 +106,7 @@ def test_an_entry_at_another_place_than_its_own_is_told() -> None:
     kv = MemoryKv()
     log = stored(kv, 1, 2, 3)
     batch = WriteBatch()
-    batch.put(Family.LOG, keys.entry(GROUP, 2), kv.get(Family.LOG, keys.entry(GROUP, 3)) or b"")
+    batch.put(Family.LOG, keys.entry(2), kv.get(Family.LOG, keys.entry(3)) or b"")
     kv.write(batch)
     with pytest.raises(CorruptData, match="checksum"):
         log.entry(Index(2))
@@ -128,7 +115,7 @@ def test_an_entry_at_another_place_than_its_own_is_told() -> None:
 def test_the_size_of_a_long_log_is_judged_by_few_of_its_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     kv = MemoryKv()
     log = stored(kv, *range(1, 1001))
-    exact = sum(len(value) for key, value in kv.scan(Family.LOG, b"", b"\xff") if key != keys.hard_state(GROUP))
+    exact = sum(len(value) for key, value in kv.scan(Family.LOG, b"", b"\xff") if key != keys.HARD_STATE)
     pieces = log.sizes()
     assert len(pieces) <= 2 * raft_log.PIECES
     assert pieces[0][0] == 1
@@ -143,4 +130,4 @@ def test_the_size_of_a_long_log_is_judged_by_few_of_its_entries(monkeypatch: pyt
 
     monkeypatch.setattr(kv, "get", one_large)
     assert sum(size for _, size in log.sizes()) == pytest.approx(1_000_000 + exact, rel=0.05), "it is alone of its size"
-    assert RaftLogStore(MemoryKv(), GROUP).sizes() == []
+    assert RaftLogStore(MemoryKv()).sizes() == []

@@ -5,7 +5,6 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.ids import GroupId
 from durable_streams_cluster.storage import keys, stream_store
 from durable_streams_cluster.storage.codecs import encode_meta
 from durable_streams_cluster.storage.kv import DeleteRange, Family, WriteBatch
@@ -16,12 +15,10 @@ from durable_streams_cluster.streams import state_machine
 from durable_streams_cluster.streams.commands import Stamp
 from tests.cluster.replica.harness import append, create
 
-GROUP = GroupId(1)
-
 
 def filled(kv: MemoryKv, random: Random) -> None:
     """Some streams under epoch 0, large and small."""
-    store = StreamStore(kv, GROUP)
+    store = StreamStore(kv)
     batch = WriteBatch()
     for number in range(20):
         path = f"s{number}"
@@ -92,7 +89,7 @@ def test_no_part_of_a_range_that_is_being_freed_is_deleted_again(monkeypatch: py
     """The store may be rewriting the files around it (``kv.DeleteRange``)."""
     monkeypatch.setattr(stream_store, "FEW_KEYS", 1)
     kv = MemoryKv()
-    store = StreamStore(kv, GROUP)
+    store = StreamStore(kv)
     batch = WriteBatch()
     for command in [create("s"), *(append("s", b"x" * 10) for _ in range(9))]:
         store.stage(batch, state_machine.apply(store, command, Stamp(1, 1)).writes)

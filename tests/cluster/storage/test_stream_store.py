@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.ids import GroupId
 from durable_streams_cluster.storage import keys, stream_reader
 from durable_streams_cluster.storage.kv import Delete, Deleted, DeleteRange, Family, Put, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
@@ -29,7 +28,6 @@ from durable_streams_cluster.streams.view import (
 )
 from tests.support.records import together
 
-GROUP = GroupId(1)
 REF = StreamRef(keys.slot_of("s"), 1)
 
 
@@ -73,7 +71,7 @@ class Turn:
 
     def __init__(self, kv: MemoryKv | None = None) -> None:
         self.kv = kv or MemoryKv()
-        self.store = StreamStore(self.kv, GROUP)
+        self.store = StreamStore(self.kv)
         self.batch = WriteBatch()
 
     def stage(self, *writes: Write) -> None:
@@ -152,8 +150,8 @@ def test_the_applied_state_is_last_and_survives() -> None:
     turn.stage(PutGroup(GroupState(5, 7)))
     batch = turn.end(42)
     assert isinstance(batch.ops[-1], Put)
-    assert batch.ops[-1].key == keys.group_state(GROUP)
-    applied = StreamStore(turn.kv, GROUP).applied
+    assert batch.ops[-1].key == keys.APPLIED_STATE
+    applied = StreamStore(turn.kv).applied
     assert (applied.index, applied.term, applied.cluster_ms, applied.group) == (42, 1, 420, GroupState(5, 7))
 
 
@@ -259,7 +257,7 @@ def test_a_stream_made_and_dropped_in_one_turn_leaves_nothing() -> None:
     assert list(turn.store.records_after(again, 0)) == []
     turn.end()
     assert len(turn.data()) == 4
-    assert turn.store.committed.find("s") == StreamReader(turn.kv, GROUP).find("s") == again
+    assert turn.store.committed.find("s") == StreamReader(turn.kv).find("s") == again
 
 
 @pytest.mark.parametrize("start", [0, 10 * FEW_BYTES])
@@ -283,7 +281,7 @@ def test_a_long_stream_is_not_read_to_be_dropped(start: int, last: int) -> None:
     assert (kv.value_bytes == 0) is by_range
     assert any(isinstance(op, Deleted) for op in turn.batch.ops) is not by_range, "to be reclaimed either way"
     turn.end(2)
-    assert turn.data() == [keys.group_state(GROUP)]
+    assert turn.data() == [keys.APPLIED_STATE]
 
 
 def test_what_small_appends_take_beside_their_bytes_counts() -> None:
@@ -319,7 +317,7 @@ def test_what_a_turn_staged_for_a_stream_it_drops_never_reaches_the_batch(with_r
     assert puts == ([keys.record(REF.slot, 0, REF.id, 4)] if with_record else [])
     assert any(isinstance(op, DeleteRange) for op in batch.ops) is with_record
     of_neighbour = [keys.producer(neighbour.slot, 0, neighbour.id, each) for each in "pq"]
-    expected = [keys.group_state(GROUP), keys.meta(neighbour.slot, 0, neighbour.id), *of_neighbour]
+    expected = [keys.APPLIED_STATE, keys.meta(neighbour.slot, 0, neighbour.id), *of_neighbour]
     assert turn.data() == expected
     for view in (turn.store, turn.store.committed):
         assert [view.producer(REF, each) for each in "pq"] == [None, None]

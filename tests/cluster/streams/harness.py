@@ -26,7 +26,6 @@ from itertools import takewhile
 
 import msgspec
 
-from durable_streams_cluster.common.ids import GroupId
 from durable_streams_cluster.storage.kv import Family, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.storage.stream_reader import StreamReader
@@ -42,7 +41,6 @@ from durable_streams_cluster.streams.usage import Account
 from durable_streams_cluster.streams.view import PutGroup, PutMeta, PutPath, PutProducer, StreamView, Wake, Write
 from tests.support.datadriven import Command
 
-GROUP = GroupId(1)
 EVERYTHING = (b"", b"\xff" * 40)
 SHORT_TYPES = {"json": "application/json", "text": "text/plain", "bytes": "application/octet-stream"}
 
@@ -58,7 +56,7 @@ class Machine:
 
     def __init__(self, turn_length: int | None = 1) -> None:
         self.kv = MemoryKv()
-        self.store = StreamStore(self.kv, GROUP)
+        self.store = StreamStore(self.kv)
         self.cluster_ms, self.wall_ms = 1_000, 1_000_000
         self.woken: list[str] = []
         self._turn_length = turn_length
@@ -110,10 +108,10 @@ class Machine:
         self.store.commit()
         self._batch, self._in_turn = WriteBatch(), 0
         assert self.snapshot(self.store.committed, content_of) == shown, "the cached view differs from the turn's"
-        assert self.snapshot(StreamReader(self.kv, GROUP), content_of) == shown, "the disk differs from the cached view"
+        assert self.snapshot(StreamReader(self.kv), content_of) == shown, "the disk differs from the cached view"
         self._changed.clear()
         accounts = self.accounts()
-        assert dict(StreamReader(self.kv, GROUP).accounts("", len(accounts) + 1)) == accounts, "an account is wrong"
+        assert dict(StreamReader(self.kv).accounts("", len(accounts) + 1)) == accounts, "an account is wrong"
         assert {owner: self.store.committed.account(owner) for owner in accounts} == accounts
 
     def accounts(self) -> dict[str, Account]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from durable_streams_cluster.common.ids import GroupId, Index, NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MIB, PeerLimits
 from durable_streams_cluster.raft import HeartbeatReply, Message, Room, VoteReply
 from durable_streams_cluster.replica.messages import (
@@ -35,7 +35,7 @@ def test_a_node_that_was_stopped_answers_all_that_came_meanwhile(message: Messag
     """Its payload was larger than one of heartbeats may be, and ended the node."""
     outbox = Outbox(Lane.RAFT, PeerLimits())
     told = 0
-    for to, kind, payload in codec.pack([Addressed(N2, GroupId(1), message)] * 5_000):
+    for to, kind, payload in codec.pack([Addressed(N2, message)] * 5_000):
         assert (to, kind) == (N2, Kind.HEARTBEAT)
         assert outbox.put(payload, kind)
         told += len(codec.unpack(payload).messages)
@@ -76,7 +76,7 @@ def test_whatever_clients_ask_for_fits_its_stream(messages: list[PeerMessage]) -
     """Thousands of streams with long names, created at a follower at once, ended it."""
     boxes = {lane: Outbox(lane, PeerLimits()) for lane in Lane}
     count = 0
-    for _, kind, payload in codec.pack(Addressed(N2, GroupId(1), message) for message in messages):
+    for _, kind, payload in codec.pack(Addressed(N2, message) for message in messages):
         boxes[kind.lane].check(payload, kind)
         count += len(codec.unpack(payload).messages)
     assert count == len(messages)
@@ -87,14 +87,12 @@ def test_a_part_of_a_compacted_stream_fits_its_stream(size: int) -> None:
     """What is kept was not counted: a leader that had proposed a large part, and lost its lead, ended."""
     command = Compact(PATH, LAST, LAST, tuple(Kept(LAST, bytes(size)) for _ in range(100_000 // size or 1)))
     assert size_of(command) >= len(encode_proposals([Proposal(Origin(LAST, LAST), command)]))
-    ((_, kind, payload),) = codec.pack(
-        [Addressed(N2, GroupId(1), Forward((Proposal(Origin(1, 1), command),), Term(1), 1, 0))]
-    )
+    ((_, kind, payload),) = codec.pack([Addressed(N2, Forward((Proposal(Origin(1, 1), command),), Term(1), 1, 0))])
     assert Outbox(kind.lane, PeerLimits()).put(payload, kind)
 
 
 def test_the_newest_is_last() -> None:
-    messages = [Addressed(N2, GroupId(1), HeartbeatReply(Term(1), number)) for number in range(500)]
+    messages = [Addressed(N2, HeartbeatReply(Term(1), number)) for number in range(500)]
     payloads = [payload for _, _, payload in codec.pack(messages)]
     found = [each for payload in payloads for each in codec.unpack(payload).messages]
     assert [each.round for each in found if isinstance(each, HeartbeatReply)] == list(range(500))

@@ -11,11 +11,11 @@ import pytest
 
 from durable_streams_client._internal import lib0 as frames
 from durable_streams_cluster.api.interface import From, Page
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.yjs import compactor
 from durable_streams_cluster.features.yjs import merge as merging
 from durable_streams_cluster.features.yjs.compactor import CALM_S, HANDED_ON_S, Documents
 from durable_streams_cluster.features.yjs.paths import BINARY, LOGS
-from durable_streams_cluster.replica.group import Group
 from durable_streams_cluster.service import local
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.metadata import StreamMeta
@@ -137,7 +137,10 @@ def test_whoever_leads_next_goes_on_with_it(away_s: float, merged: bool) -> None
 
     async def main(room: Room) -> None:
         calm = asyncio.ensure_future(room.documents.calm())
-        leader, room.documents._group = room.documents._group, cast("Group", SimpleNamespace(can_read=False))
+        leader, room.documents._group = (
+            room.documents._group,
+            cast("GroupHandle", SimpleNamespace(is_active_leader=False)),
+        )
         await room.write(AFTER // 2)
         await asyncio.sleep(away_s)
         assert room.meta.base is None

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from durable_streams_cluster.common.ids import GroupId
 from durable_streams_cluster.storage import keys, stream_store
 from durable_streams_cluster.storage.kv import Delete, Deleted, Family, Put, WriteBatch
 from durable_streams_cluster.storage.rocksdb import reclaim
@@ -85,7 +84,7 @@ def test_what_is_given_back_is_never_touched_again(
     monkeypatch.setattr(stream_store, "FEW_BYTES", 300)
     monkeypatch.setattr(stream_store, "WORTH_A_MARK", 5)
     monkeypatch.setattr(keys, "slot_of", lambda path: len(path) % 2)  # neighbours, all of them
-    store = StreamStore(kv, GroupId(1))
+    store = StreamStore(kv)
     chance, untouched = Chance(number, store), Untouched()
     reclaims, wal = 0, wals(tmp_path / "kv")[-1]
     for turn in range(1, TURNS + 1):
@@ -109,7 +108,7 @@ def test_what_is_given_back_is_never_touched_again(
             assert wals(tmp_path / "kv")[-1] == wal, f"RocksDB switched its WAL by itself in turn {turn}"
     assert reclaims > 10
     assert len(untouched.ranges) > 20
-    fresh = StreamReader(kv, GroupId(1))
+    fresh = StreamReader(kv)
     for path in chance.paths:
         ref = fresh.find(path)
         if ref is not None and (meta := fresh.meta(ref)) is not None and not meta.deleted:
