@@ -8,6 +8,7 @@ from typing import Any
 
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -26,7 +27,7 @@ class DiskNode:
         clock, limits, metrics = SystemClock(), Limits(), Metrics()
         replica = alone(self.kv, Now(clock.steady_ms(), clock.wall_ms()))
         self.driver = new_driver(replica, self.kv, clock, metrics=metrics, on_fatal=self.fatal.append)
-        self.streams = LocalStreams(self.driver.group, limits)
+        self.streams = LocalStreams(self.driver.group, limits, policies=Policies({}), guard=None, validators=())
         self.app = http_app(self.streams, limits, clock, metrics)
 
 

@@ -192,7 +192,7 @@ class Life:
             on_fatal=self._fatal,
         )
         self.driver.subscribe(node.know_level)
-        self.streams = LocalStreams(self.driver.group, LIMITS, POLICIES)
+        self.streams = LocalStreams(self.driver.group, LIMITS, policies=POLICIES, guard=None, validators=())
         self.app = http_app(self.streams, LIMITS, clock, self.metrics)
         self.compactor = Compaction(self.driver.group, POLICIES)
         merger = Here(lambda: node.random.uniform(0.001, 0.1))

@@ -11,6 +11,7 @@ from durable_streams_cluster.api.interface import Described, From, Page
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver import driver as driver_module
 from durable_streams_cluster.driver.admission import NodeReplica
 from durable_streams_cluster.driver.driver import Driver
@@ -159,7 +160,7 @@ def new_driver(replica: NodeReplica, kv: Kv, clock: Clock, **overrides: Any) -> 
 
 async def start_driver(driver: Driver) -> LocalStreams:
     """Start a driver with the default limits and no policies, and return its stream service."""
-    streams = LocalStreams(driver.group, Limits())
+    streams = LocalStreams(driver.group, Limits(), policies=Policies({}), guard=None, validators=())
     await driver.start(streams.lifetimes)
     return streams
 
@@ -177,7 +178,7 @@ class World:
                 replica, kv, clock, limits=limits, metrics=self.metrics, on_fatal=self.fatal.append, **overrides
             )
         self.disk: SimulatedDisk = self.driver._disk  # type: ignore[assignment]
-        self.streams = LocalStreams(self.driver.group, limits)
+        self.streams = LocalStreams(self.driver.group, limits, policies=Policies({}), guard=None, validators=())
         self.app = http_app(self.streams, limits, clock, self.metrics)
 
     def replace_streams(self, streams: LocalStreams) -> None:

@@ -111,7 +111,7 @@ class Serving:
             driver.subscribe(self._know_level)
             self._know_level(LevelApplied(driver.status().feature_level))
         self.streams = LocalStreams(
-            driver.group, config.limits, config.policies, guard=authenticator, validators=APPEND_VALIDATORS
+            driver.group, config.limits, policies=config.policies, guard=authenticator, validators=APPEND_VALIDATORS
         )
         features = self._features = build_node_features(
             NodeContext(

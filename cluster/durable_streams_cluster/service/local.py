@@ -16,7 +16,7 @@ from durable_streams_cluster.service.forks import Forking
 from durable_streams_cluster.service.page_cache import PageCache, PageKey
 from durable_streams_cluster.service.quotas import Quotas
 from durable_streams_cluster.service.retention import COMMAND_BYTES, Retention
-from durable_streams_cluster.streams import read as reading
+from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, media_type
 from durable_streams_cluster.streams.offsets import MAX_PART, Offset
@@ -54,14 +54,15 @@ class LocalStreams:
         self,
         group: GroupHandle,
         limits: Limits,
-        policies: Policies | None = None,
-        guard: Guard | None = None,
-        validators: Sequence[AppendValidator] = (),
+        *,
+        policies: Policies,
+        guard: Guard | None,
+        validators: Sequence[AppendValidator],
     ) -> None:
-        """``guard`` knows how much whoever makes streams may keep; None: nobody is asked who they are."""
+        """Create the service. ``guard`` supplies per-owner quotas; it is None if authentication is disabled."""
         self._group = group
         self._limits = limits
-        policies = self._policies = policies or Policies({})
+        self._policies = policies
         self.retention = Retention(group, policies)
         self.lifetimes = Lifetimes(group, policies)
         self._validators = validators
@@ -202,12 +203,12 @@ class LocalStreams:
             return _empty(ref, meta, meta.tail_offset)
         start = meta.head_offset if at is From.START else at
         assert isinstance(start, Offset)
-        place = reading.locate(self._view, ref, meta, start)
-        if place is reading.Place.INSIDE:
+        place = read.locate(self._view, ref, meta, start)
+        if place is read.Place.INSIDE:
             return BadOffset()
-        if place is reading.Place.GONE:
+        if place is read.Place.GONE:
             return OffsetGone(meta.head_offset)
-        if place is reading.Place.BEYOND_TAIL or start.position == meta.tail:
+        if place is read.Place.BEYOND_TAIL or start.position == meta.tail:
             return _empty(ref, meta, start)
         return self._page(ref, meta, start, max_bytes)
 
@@ -253,8 +254,8 @@ class LocalStreams:
         records: list[Record] = []
         end = start.position
         after_cr = False
-        compacted = reading.compacted(self._view, ref, meta)  # asked now, as is the next
-        for record in fitting(reading.records(self._view, ref, meta, start.position), max_bytes):
+        compacted = read.compacted(self._view, ref, meta)  # asked now, as is the next
+        for record in fitting(read.records(self._view, ref, meta, start.position), max_bytes):
             if not records and record.body[:1] == b"\n":  # asked now: after a pause the stream may be gone
                 after_cr = self._follows_cr(ref, meta, start)
             records.append(record)
@@ -277,7 +278,7 @@ class LocalStreams:
         """Whether the append that ends at ``at``, of a stream of text, ends with a carriage return."""
         if at.position <= meta.head or not media_type(meta.content_type).startswith("text/"):
             return False
-        return next(reading.records(self._view, ref, meta, at.position - 1)).body[:1] == b"\r"
+        return next(read.records(self._view, ref, meta, at.position - 1)).body[:1] == b"\r"
 
 
 def _held(command: Create | Append | Delete) -> int:

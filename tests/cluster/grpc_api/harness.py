@@ -14,6 +14,7 @@ from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, GrpcLimits, Limits
+from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.runner import ERROR
@@ -117,7 +118,9 @@ async def served(
     """``certificates``: of the listener, which the stub does not speak with then."""
     world = await started(limits=limits, traces=traces)
     if guard is not None:
-        world.replace_streams(LocalStreams(world.driver.group, limits, guard=guard))
+        world.replace_streams(
+            LocalStreams(world.driver.group, limits, policies=Policies({}), guard=guard, validators=())
+        )
     calls = handlers_for(world, traces) if joined else unjoined_handlers()
     listener = grpc_server(
         authenticator=guard,

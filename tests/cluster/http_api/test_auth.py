@@ -8,6 +8,7 @@ from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.auth.jwks import Keys
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.scopes import OPERATIONS
+from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.auth.factories import POLICY, SIGNING, minted
@@ -29,7 +30,9 @@ class Guarded:
     def __init__(self, world: World, policy: str = POLICY) -> None:
         self.world = world
         self.guard = Guard(parse(policy), Keys(nothing, world.clock), world.clock)
-        world.replace_streams(LocalStreams(world.driver.group, world.limits, guard=self.guard))
+        world.replace_streams(
+            LocalStreams(world.driver.group, world.limits, policies=Policies({}), guard=self.guard, validators=())
+        )
         self.app = http_app(world.streams, world.limits, world.clock, Metrics(), authenticator=self.guard)
 
     def begin(self, request: str, scope: str | None = None, **claims: object) -> Exchange:

@@ -293,7 +293,7 @@ def test_windows_of_many_streams_are_begun_anew_together() -> None:
 
     async def main() -> None:
         driver, followers = await leading()
-        streams = LocalStreams(driver.group, Limits(), Policies({}))
+        streams = LocalStreams(driver.group, Limits(), policies=Policies({}), guard=None, validators=())
         driver._ready_loop.start(streams.lifetimes)
         paths = [f"s{number}" for number in range(50)]
         await asyncio.gather(*(streams.create(create(path, ttl_s=3600)) for path in paths))

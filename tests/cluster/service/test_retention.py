@@ -24,7 +24,9 @@ from tests.support.virtual_time_node import StallingKv, World, alive, append, co
 async def with_policies(text: str, world: World | None = None) -> World:
     """A node with these policies."""
     world = world or await started()
-    world.replace_streams(LocalStreams(world.driver.group, world.limits, parse_policies(text)))
+    world.replace_streams(
+        LocalStreams(world.driver.group, world.limits, policies=parse_policies(text), guard=None, validators=())
+    )
     return world
 
 

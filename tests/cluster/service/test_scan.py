@@ -34,7 +34,15 @@ class Watched:
 def test_streams_that_grew_alike_are_trimmed_a_few_at_a_time() -> None:
     async def main() -> None:
         world = await started()
-        world.replace_streams(LocalStreams(world.driver.group, world.limits, parse_policies("logs/ retain-bytes=10")))
+        world.replace_streams(
+            LocalStreams(
+                world.driver.group,
+                world.limits,
+                policies=parse_policies("logs/ retain-bytes=10"),
+                guard=None,
+                validators=(),
+            )
+        )
         for number in range(MANY):
             await world.streams.create(create(f"logs/{number}"))
             for _ in range(3):

@@ -40,7 +40,7 @@ class StateWorld(World):
         super().__init__(StallingKv(), Limits(), SimulatedClock(5_000))
         policies = parse_policies(policy)
         self.streams = local.LocalStreams(
-            self.driver.group, self.limits, policies, guard=None, validators=[validate_events]
+            self.driver.group, self.limits, policies=policies, guard=None, validators=[validate_events]
         )
         self.compactor = compactor.Compaction(self.driver.group, policies)
 
