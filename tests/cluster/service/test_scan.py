@@ -17,8 +17,8 @@ class Watched:
 
     def __init__(self, world: World) -> None:
         self.proposed = self.open = self.most = 0
-        self._propose = world.driver.propose
-        world.driver.propose = self.propose  # type: ignore[method-assign]
+        self._propose = world.driver.group.propose
+        world.driver.group.propose = self.propose  # type: ignore[method-assign]
 
     def propose(self, command: Command, size: int) -> Answer:
         answer = self._propose(command, size)

@@ -233,7 +233,7 @@ def test_whoever_changes_the_stream_meanwhile_ends_it(
         monkeypatch.setattr(prefix_rewriter, "PART_APPENDS", 1)
         await fill(world)
         truth, _ = await read(world)
-        propose, seen = world.driver.propose, list[Any]()
+        propose, seen = world.driver.group.propose, list[Any]()
 
         def meddling(command: Any, size: int) -> Any:
             seen.append(command)
@@ -249,7 +249,7 @@ def test_whoever_changes_the_stream_meanwhile_ends_it(
                         raise StorageFull("the disk is almost full")
             return propose(command, size)
 
-        monkeypatch.setattr(world.driver, "propose", meddling)
+        monkeypatch.setattr(world.driver.group, "propose", meddling)
         with caplog.at_level(logging.INFO):
             await asyncio.sleep(61)
             await world.compactor.round()
@@ -268,7 +268,7 @@ def test_whoever_changes_the_stream_meanwhile_ends_it(
 def test_a_busy_node_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(world: StateWorld) -> None:
         await fill(world)
-        propose, refused = world.driver.propose, [3]
+        propose, refused = world.driver.group.propose, [3]
 
         def busy(command: Any, size: int) -> Any:
             if refused[0]:
@@ -276,7 +276,7 @@ def test_a_busy_node_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
                 raise Overloaded("too much waits")
             return propose(command, size)
 
-        monkeypatch.setattr(world.driver, "propose", busy)
+        monkeypatch.setattr(world.driver.group, "propose", busy)
         assert (await compact(world)).base is not None
 
     play(main)

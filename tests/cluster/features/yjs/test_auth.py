@@ -24,7 +24,7 @@ class Documents(Guarded):
         context = NodeContext(
             config=Config.of({"in-memory": True}),
             streams=world.streams,
-            driver=world.driver,
+            group=world.driver.group,
             clock=world.clock,
             rng=Random(1),
             metrics=world.metrics,
