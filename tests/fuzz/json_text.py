@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 from typing import Any, NoReturn
 
 from durable_streams_cluster.streams import json_mode
@@ -19,6 +20,11 @@ PIECES = (
     *(b"[]", b"{}", b"[[", b"]]", b'{"a":1}', b"\xc3\xa9", b"\xf0\x9f\x98\x80", b"\xef\xbb\xbf", b"\xed\xa0\x80"),
     *(b"\xff", b"\x00", b"\x1f", b"\x7f", b"/", b"'", b"[1,2]", b"[" * 50, b"]" * 50, b"\xe2\x80\xa8", b"\xc0\x80"),
 )
+
+
+def cut_after(record: bytes, count: int) -> int | None:
+    """Return the length of the first ``count`` messages of a record, without a step limit."""
+    return json_mode.in_one_go(json_mode.cutting(record, count, sys.maxsize))
 
 
 def values(body: bytes) -> Any:
@@ -74,7 +80,7 @@ def check_repeated(data: bytes) -> None:
         told(error, most=1_000)
         return
     for count in (1, 2, LARGE // 8, LARGE):
-        end = json_mode.cut_after(record, count)
+        end = cut_after(record, count)
         assert end is None or end <= len(record)
 
 
@@ -109,11 +115,11 @@ def check_json(body: bytes) -> None:
 def check_cuts(record: bytes, messages: list[Any]) -> None:
     count = len(messages)
     for kept in range(count + 1) if count <= 20 else (0, 1, 2, count // 2, count - 1, count):
-        end = json_mode.cut_after(record, kept)
+        end = cut_after(record, kept)
         assert end is not None
         assert values(b"[" + record[:end] + b"]") == messages[:kept]
         if 0 < kept < count:
             assert record[end : end + 1] == b","
             assert values(b"[" + record[end + 1 :] + b"]") == messages[kept:]
-    assert json_mode.cut_after(record, count + 1) is None
-    assert json_mode.cut_after(record, 2**53) is None
+    assert cut_after(record, count + 1) is None
+    assert cut_after(record, 2**53) is None

@@ -48,8 +48,8 @@ def test_a_target_holds(name: str) -> None:
         pytest.fail(found, pytrace=False)
 
 
-def one_too_many(cut: Callable[..., int | None]) -> Callable[..., int | None]:
-    return lambda stored, count: cut(stored, count + (count == 2))
+def one_too_many(cut: Callable[..., object]) -> Callable[..., object]:
+    return lambda stored, count, steps: cut(stored, count + (count == 2), steps)
 
 
 def leaking(hold: Callable[..., None]) -> Callable[..., None]:
@@ -60,7 +60,7 @@ def leaking(hold: Callable[..., None]) -> Callable[..., None]:
 PLANTED: list[tuple[str, object, str, object]] = [
     ("json", json_mode, "_SURROGATE", re.compile(rb"\\u[dD][89ab][0-9a-fA-F]{2}")),
     ("json", json_mode, "_check_utf8", lambda body: None),
-    ("json_pieces", json_mode, "cut_after", one_too_many(json_mode.cut_after)),
+    ("json_pieces", json_mode, "cutting", one_too_many(json_mode.cutting)),
     ("json_pieces", json_mode, "_NEXT_BESIDE", re.compile(rb"[^\[\]{},]*(?:(,)|([\[{])|([\]}])|\Z)")),
     ("updates", merge, "_without_gaps", iter),
     ("paths", validation, "has_control", lambda text: "\0" in text),

@@ -28,7 +28,7 @@ MAX_ENTRY_BYTES = MIB
 """One Raft entry gathers the commands of a turn up to this size; a larger append travels alone."""
 
 MAX_BATCH_BYTES = 256 * MIB
-"""One write to the store; ``storage.rocks`` refuses more, and the node ends."""
+"""One write to the store; ``storage.rocksdb.store`` refuses more, and the node ends."""
 
 BATCH_SLACK_BYTES = 64 * MIB
 """The part of a write that is no body: keys, stream and producer states, what the store adds to each."""
@@ -49,9 +49,9 @@ class MemoryShares:
     """How a memory budget is divided, in bytes.
 
     A quarter is RocksDB's block cache. Memtables take up to four times ``flush_bytes``: two that are written out, and
-    one that may grow to twice its size while they are (``storage.rocks`` refuses writes then). A byte in flight is held
-    up to three times: as the request's body, in the log entry, and as the record. The rest is for what is decoded or
-    encoded and kept for the next reader, and for responses that were not taken yet.
+    one that may grow to twice its size while they are (``storage.rocksdb.store`` refuses writes then). A byte in
+    flight is held up to three times: as the request's body, in the log entry, and as the record. The rest is for what
+    is decoded or encoded and kept for the next reader, and for responses that were not taken yet.
     """
 
     cache_bytes: int
@@ -194,8 +194,8 @@ class DiskPlan:
       times ``flush_bytes`` at most, and the batch of a turn, which may be the last. While the node runs that comes from
       the reserve; when it opens, from the ballast.
     * Rewriting table files takes as much as the largest rewrite does, until the old ones are removed. Sizes of tables
-      and levels follow from ``flush_bytes`` (``storage.rocks_open``) so that half of the reserve is enough for one.
-      Where it is not, because much waits to be rewritten, more is kept free (``storage.rocks_room``).
+      and levels follow from ``flush_bytes`` (``storage.rocksdb.open``) so that half of the reserve is enough for one.
+      Where it is not, because much waits to be rewritten, more is kept free (``storage.rocksdb.disk_guard``).
     * What was let in before is still to be written: twice, as entry and as data. Admission counts it
       (``runtime.space``).
     """

@@ -155,7 +155,8 @@ def identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
         file.write(since)  # ``admin recover`` was ended before it could
         stored = since
     found, used = kv.get(Family.LOG, keys.REPLICA), any(True for _ in kv.scan(Family.LOG, b"", b"\xff"))
-    if found is not None and int.from_bytes(found, "big") != stored.incarnation:
+    foreign = int.from_bytes(found, "big") != stored.incarnation if found is not None else used and not stored.begun
+    if foreign:
         raise CorruptData(
             f"{config.data_dir} holds the store of another data directory than its file 'identity' says, or the file "
             "was lost. Nothing is served. Next step: restore the file; or empty the directory: then it joins anew"
@@ -167,10 +168,6 @@ def identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
             "Nothing is served. Next step: restore it; or remove the file 'identity', too: then it joins anew"
         )
     names = [member.node for member in config.initial_cluster]
-    if found is None and used and not stored.begun:
-        # From before there were such files: a node that is alone.
-        stored = _begun_alone(stored.node, stored.incarnation)
-        file.write(stored)
     if len(stored.record) > 1 and not stored.begun and len(names) <= 1 and not config.join:
         raise ConfigError(
             f"{config.data_dir} is about to begin a cluster with {', '.join(each.node for each in stored.record)}, "

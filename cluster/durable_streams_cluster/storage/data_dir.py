@@ -5,10 +5,10 @@
     DIR/lock           held with flock for the life of the store; the holder's process id, for people
     DIR/format         JSON: the version of everything below
     DIR/identity       which replica of which cluster; see ``identity``
-    DIR/durable-turn   see ``recovery``
-    DIR/ballast        room for a full disk; see ``space``
+    DIR/durable-turn   see ``rocksdb.wal_recovery``
+    DIR/ballast        room for a full disk; see ``ballast``
     DIR/db/            RocksDB's own
-    DIR/needs-repair   why the store is not used; see ``repair``
+    DIR/needs-repair   why the store is not used; see ``quarantine``
     DIR/damaged-1/     a damaged store that was set aside
     DIR/restoring/     a backup that is to become all of the above
     DIR/copy/          what a backup is being made from (``RocksKv.copy``), or was restored from; a start removes it
@@ -33,7 +33,7 @@ FORMATS: Final = range(1, FEATURE_LEVEL + 1)
 
 COPY: Final = "copy"
 RESTORING: Final = "restoring"
-"""Where a backup becomes a data directory (``restoring``)."""
+"""Where a backup becomes a data directory (``admin.restore``)."""
 SMALL_FILES: Final = ("format", "identity", "durable-turn")
 """What a data directory has beside its store, and cannot do without."""
 

@@ -1,6 +1,8 @@
-"""A group's whole state as of one moment, pair by pair: what a snapshot sends, and how it is stored elsewhere.
+"""Snapshot export, and garbage collection of the state that snapshots leave behind.
 
-Removes what other install epochs left behind: the state before a snapshot, or one that never arrived whole.
+A snapshot is the replicated state as key-value pairs. The receiver stores it under a new install epoch, next to its
+current state, and switches epochs when the snapshot is complete. ``Sweep`` then deletes the keys of other epochs: the
+replaced state, and any snapshot that was only partly received.
 """
 
 from struct import Struct
@@ -68,9 +70,6 @@ def pairs_crc(pairs: tuple[Pair, ...]) -> int:
     return crc
 
 
-_DATA = Family.DATA
-
-
 class Sweep:
     """One walk over the state, in slices. What is written under other epochs while it walks, another walk finds."""
 
@@ -87,7 +86,7 @@ class Sweep:
         """
         looked = 0
         while looked < max_keys:
-            for key, value in self._kv.scan(_DATA, self._at, b"\xff"):
+            for key, value in self._kv.scan(Family.DATA, self._at, b"\xff"):
                 looked += 1
                 self._at = key + b"\0"
                 if self._look(batch, keep, key, value) or looked >= max_keys:
@@ -108,7 +107,7 @@ class Sweep:
             return True
         ref = keys.meta_ref(key)
         if ref is None:
-            batch.delete(_DATA, key)
+            batch.delete(Family.DATA, key)
             return False
         drop_stream(self._kv, batch, epoch, ref, codecs.decode_meta(value))
         self._at = keys.stream_range(ref.slot, epoch, ref.id)[1]

@@ -1,10 +1,10 @@
-"""How a stream's keys are deleted: one by one where they are few, as ranges that are reclaimed where they are many.
+"""The write side of stream storage: stages the state machine's writes in a batch.
 
-Streams on a ``Kv``: the ``StreamView`` of a turn, and the same for readers.
+``StreamStore`` is the view that the state machine decides on, and includes every write staged since the last
+``commit``. Readers use ``StreamStore.committed``, which shows only batches that were written. Both share one bounded
+cache of decoded values, which only ``commit`` changes.
 
-Two sides, never mixed. The *turn* side shows every write staged since the last ``commit``; the machine decides on it.
-The *committed* side shows only what was written; readers use it (``reader``). Both share one bounded cache of decoded
-values, which only ``commit`` changes.
+A few keys are deleted one by one. Many are deleted as a range, whose disk space the store reclaims later.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -50,66 +50,11 @@ _FRAME_BYTES = 9
 """Of that, in its value."""
 
 _DATA = Family.DATA
-
-
-def drop_stream(
-    kv: KvView, batch: WriteBatch, epoch: int, ref: StreamRef, meta: StreamMeta, *, staged: bool = False
-) -> None:
-    """Delete every key of a stream but its expiry entries; ``staged``: ``batch`` holds records that no scan sees."""
-    batch.delete(_DATA, keys.path(ref.slot, epoch, meta.path))
-    batch.delete(_DATA, keys.listing(meta.path, epoch))
-    start, end = keys.stream_range(ref.slot, epoch, ref.id)
-    at = max(meta.own_start, meta.freed)
-    # No two deleted ranges overlap: the store may be freeing the one before (``kv.DeleteRange``).
-    for gap in (Gap(-1, meta.gone), *meta.gaps) if meta.gone else meta.gaps:
-        records, kept = keys.records(ref.slot, epoch, ref.id, after=gap.after, upto=gap.upto)
-        _delete(kv, batch, start, records, max(0, gap.after - at), staged=staged)
-        start, at = kept, max(at, gap.upto)
-    _delete(kv, batch, start, end, meta.tail - at, staged=staged)
-
-
-def drop_records(
-    kv: KvView, batch: WriteBatch, epoch: int, ref: StreamRef, after: int, upto: int, *, staged: bool = False
-) -> None:
-    """Delete the stream's own records that end after ``after`` and at or before ``upto`` (bytes)."""
-    start, end = keys.records(ref.slot, epoch, ref.id, after=after, upto=upto)
-    _delete(kv, batch, start, end, upto - after, staged=staged)
-
-
-def drop_unnamed(kv: KvView, batch: WriteBatch, epoch: int, ref: StreamRef, size: int, *, staged: bool = False) -> None:
-    """Delete all records of a stream without a path, of about ``size`` bytes."""
-    _delete(kv, batch, *keys.stream_range(ref.slot, epoch, ref.id), size, staged=staged)
-
-
-def _delete(kv: KvView, batch: WriteBatch, start: bytes, end: bytes, size: int, *, staged: bool) -> None:
-    """Delete a range of a stream's keys, whose values are about ``size`` bytes."""
-    if staged or size > FEW_BYTES:
-        batch.delete_range(_DATA, start, end, frees=size)
-        return
-    few = list(islice(kv.scan(_DATA, start, end), FEW_KEYS + 1))
-    if len(few) > FEW_KEYS:
-        batch.delete_range(_DATA, start, end, frees=size + _rows(kv, start, end, size) * ROW_BYTES)
-    else:
-        # A range tombstone costs every later reader of its neighbourhood; a few keys are deleted one by one.
-        for key, _ in few:
-            batch.delete(_DATA, key)
-        if size >= WORTH_A_MARK:
-            batch.deleted(_DATA, start, end, size)
-
-
-def _rows(kv: KvView, start: bytes, end: bytes, size: int) -> int:
-    """About how many records have bodies of ``size`` bytes in all, if they are like the first; 0 if there are none."""
-    # Not from ``start`` on: there may be a thousand producers before the records.
-    some = islice(kv.scan(_DATA, max(start, keys.records_start(start)), end), FEW_KEYS)
-    bodies = [len(value) - _FRAME_BYTES for _, value in some]
-    return size * len(bodies) // max(1, sum(bodies))
-
-
 _NO_SESSIONS: Mapping[int, Session | None] = {}
 
 
 class StreamStore:
-    """The turn side: what was staged since the last ``commit`` lies over ``committed``."""
+    """A ``StreamView`` that overlays the writes staged since the last ``commit`` on ``committed``."""
 
     def __init__(self, kv: KvView) -> None:
         self.committed = StreamReader(kv)
@@ -190,7 +135,8 @@ class StreamStore:
             case DropRecords(ref, after, upto):
                 self._drop_records(batch, ref, after, upto)
             case DropUnnamed(ref, size):
-                drop_unnamed(self._kv, batch, self._epoch, ref, size, staged=ref in self._records)
+                start, end = keys.stream_range(ref.slot, self._epoch, ref.id)
+                _delete(self._kv, batch, start, end, size, staged=ref in self._records)
                 self._records.pop(ref, None)
             case PutProducer(ref, producer_id, state):
                 self._producers.setdefault(ref, {})[producer_id] = state
@@ -293,7 +239,48 @@ class StreamStore:
         self._producers.pop(ref, None)
 
     def _drop_records(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
-        drop_records(self._kv, batch, self._epoch, ref, after, upto, staged=ref in self._records)
+        start, end = keys.records(ref.slot, self._epoch, ref.id, after=after, upto=upto)
+        _delete(self._kv, batch, start, end, upto - after, staged=ref in self._records)
         staged = self._records.get(ref)
         if staged is not None:
             self._records[ref] = [record for record in staged if not after < record.end <= upto]
+
+
+def drop_stream(
+    kv: KvView, batch: WriteBatch, epoch: int, ref: StreamRef, meta: StreamMeta, *, staged: bool = False
+) -> None:
+    """Delete every key of a stream but its expiry entries; ``staged``: ``batch`` holds records that no scan sees."""
+    batch.delete(_DATA, keys.path(ref.slot, epoch, meta.path))
+    batch.delete(_DATA, keys.listing(meta.path, epoch))
+    start, end = keys.stream_range(ref.slot, epoch, ref.id)
+    at = max(meta.own_start, meta.freed)
+    # No two deleted ranges overlap: the store may be freeing the one before (``kv.DeleteRange``).
+    for gap in (Gap(-1, meta.gone), *meta.gaps) if meta.gone else meta.gaps:
+        records, kept = keys.records(ref.slot, epoch, ref.id, after=gap.after, upto=gap.upto)
+        _delete(kv, batch, start, records, max(0, gap.after - at), staged=staged)
+        start, at = kept, max(at, gap.upto)
+    _delete(kv, batch, start, end, meta.tail - at, staged=staged)
+
+
+def _delete(kv: KvView, batch: WriteBatch, start: bytes, end: bytes, size: int, *, staged: bool) -> None:
+    """Delete a range of a stream's keys, whose values are about ``size`` bytes."""
+    if staged or size > FEW_BYTES:
+        batch.delete_range(_DATA, start, end, frees=size)
+        return
+    few = list(islice(kv.scan(_DATA, start, end), FEW_KEYS + 1))
+    if len(few) > FEW_KEYS:
+        batch.delete_range(_DATA, start, end, frees=size + _rows(kv, start, end, size) * ROW_BYTES)
+    else:
+        # A range tombstone costs every later reader of its neighbourhood; a few keys are deleted one by one.
+        for key, _ in few:
+            batch.delete(_DATA, key)
+        if size >= WORTH_A_MARK:
+            batch.deleted(_DATA, start, end, size)
+
+
+def _rows(kv: KvView, start: bytes, end: bytes, size: int) -> int:
+    """About how many records have bodies of ``size`` bytes in all, if they are like the first; 0 if there are none."""
+    # Not from ``start`` on: there may be a thousand producers before the records.
+    some = islice(kv.scan(_DATA, max(start, keys.records_start(start)), end), FEW_KEYS)
+    bodies = [len(value) - _FRAME_BYTES for _, value in some]
+    return size * len(bodies) // max(1, sum(bodies))

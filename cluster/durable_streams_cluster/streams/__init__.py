@@ -1,11 +1,18 @@
-"""The stream machine: the protocol's rules with no HTTP, no disk and no clock.
+"""The deterministic state machine of the Durable Streams protocol. It performs no I/O and reads no clock.
 
-``machine.apply(view, command, stamp) -> Applied(outcome, writes, wakes)`` is the whole of it, and ``apply_run`` is the
-same for appends to one path in a row. The caller owes: commands in log order, one ``Stamp`` an entry from the leader, a
-``StreamView`` that shows the writes of every earlier command (also those of the same turn), and writes and applied
-index stored atomically.
+``state_machine.apply(view, command, stamp)`` returns an outcome, the writes to store and the readers to wake.
+``apply_run`` does the same for consecutive appends to one stream. The caller must:
 
-Read ``commands`` and ``outcomes`` first, then ``machine`` and ``appending``; ``meta``, ``producers``, ``forks`` and
-``lifetime`` hold the rules they use. ``offsets``, ``reading`` and ``json_mode`` also serve reads, which never go
-through the log.
+* apply commands in log order, with the ``Stamp`` that the leader assigned to their entry;
+* pass a ``StreamView`` that shows the writes of all earlier commands, including uncommitted ones in the same batch;
+* store the writes atomically with the applied index.
+
+Modules:
+    ``commands``, ``outcomes``, ``view``: inputs, results and the storage interface. Start here.
+    ``state_machine``, ``append``: command application.
+    ``metadata``, ``offsets``, ``generations``: per-stream state and offsets.
+    ``producers``, ``forks``, ``expiry``, ``retention``, ``compaction``, ``usage``: the rules for each topic.
+    ``read``, ``json_mode``: also used by reads, which do not go through the log.
+
+This package may import only ``common``.
 """

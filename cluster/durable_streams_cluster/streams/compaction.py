@@ -6,8 +6,8 @@ of a stream that has no path, and takes the place of all before ``Base.upto`` at
 own records there are dropped with it. So no key is ever written again where the store may free deleted ranges
 (``storage.kv``).
 
-Which changes are void the leader decides (``changes``). Forks read their source's records, so neither a fork nor
-a stream that has forks is compacted.
+Which changes are void the leader decides (``features.state.superseded``). Forks read their source's
+records, so neither a fork nor a stream that has forks is compacted.
 
 A deletion is of use only to those who read on from before it. Once it is old, and there is room behind it for all that
 is left (as offsets go), that is moved there, the deletion is left out, and the stream begins there. Whoever stands

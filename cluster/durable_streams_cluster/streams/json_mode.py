@@ -79,11 +79,6 @@ class TooFar(ValueError):
     """What is looked for is not found in so many steps."""
 
 
-def cut_after(stored: bytes, count: int, most_steps: int | None = None) -> int | None:
-    """``cutting`` in one go; raises as that."""
-    return in_one_go(cutting(stored, count, most_steps))
-
-
 def in_one_go(steps: Generator[None, None, T]) -> T:
     """What comes out in the end."""
     while True:
@@ -94,7 +89,7 @@ def in_one_go(steps: Generator[None, None, T]) -> T:
             return found
 
 
-def cutting(stored: bytes, count: int, most_steps: int | None = None) -> Generator[None, None, int | None]:
+def cutting(stored: bytes, count: int, most_steps: int) -> Generator[None, None, int | None]:
     """How many bytes of a record hold its first ``count`` messages; None when it has fewer.
 
     Each message is a step, and within it about each object and array that holds others. After ``STEPS`` it yields.

@@ -131,7 +131,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
     max_bytes: int | None = None
     """An append that would make the stream hold more is refused."""
     owner: str | None = None
-    """Who made it, where that is known (``accounts``)."""
+    """Who made it, where that is known (``usage``)."""
     base: Base | None = None
     """What stands for its beginning, once it was compacted."""
     draft: Draft | None = None

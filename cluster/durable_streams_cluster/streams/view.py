@@ -19,7 +19,7 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     """At least the highest generation of any stream, deleted ones included. A new era begins above it."""
     lost_floor: int = 0
     """Generations up to here may have offsets that nobody knows any more: the cluster had lost its quorum, and goes on
-    from one directory (``eras.after_loss``). An era of such a generation takes no more appends."""
+    from one directory (``generations.after_loss``). An era of such a generation takes no more appends."""
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):

@@ -1,6 +1,5 @@
 """Who a data directory is, and what is refused to be started on."""
 
-import shutil
 from pathlib import Path
 
 import pytest
@@ -16,12 +15,10 @@ from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.storage.kv import Family, Kv, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
-from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.storage.stream_store import StreamStore
 
 N1, N2, N3 = (NodeId(f"n{number}") for number in range(1, 4))
 THREE = "n1=host:1,n2=host:2,n3=host:3"
-OLD = Path(__file__).parents[2] / "compat" / "level-1" / "data"
 
 
 def members(*incarnations: int) -> tuple[Member, ...]:
@@ -107,20 +104,12 @@ def test_one_that_has_promised_nothing_may_lose_its_store(directory: Directory) 
     assert directory.open(**{"initial-cluster": THREE}) == stored
 
 
-def test_a_directory_from_before_there_were_such_files_is_of_a_node_that_is_alone(tmp_path: Path) -> None:
-    data = tmp_path / "data"
-    shutil.copytree(OLD, data)
-    kv = RocksKv.open(data, memory_budget=64 * MIB)
-    try:
-        directory = Directory(data, kv)
-        stored = directory.open()
-        assert stored.begun
-        assert stored.record == (Member(N1, stored.incarnation),)
-        assert stored.cluster == cluster_of(stored.record)
-        assert directory.open() == stored
-        assert directory.open(join="host:2") == stored, "what is begun is not begun again"
-    finally:
-        kv.close()
+def test_rejects_store_with_data_but_no_instance_id(directory: Directory) -> None:
+    batch = WriteBatch()
+    batch.put(Family.LOG, b"key", b"value")
+    directory.kv.write(batch)
+    with pytest.raises(CorruptData, match="the store of another data directory"):
+        directory.open()
 
 
 def test_a_node_that_is_alone_begins_nothing_with_others_who_may_join_it(

@@ -13,6 +13,7 @@ from durable_streams_cluster.storage.snapshot import Sweep
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import state_machine
 from durable_streams_cluster.streams.commands import Stamp
+from durable_streams_cluster.streams.view import DropRecords
 from tests.cluster.replica.harness import append, create
 
 
@@ -102,7 +103,7 @@ def test_no_part_of_a_range_that_is_being_freed_is_deleted_again(monkeypatch: py
     assert meta is not None
     trimmed = WriteBatch()
     trimmed.put(Family.DATA, keys.meta(ref.slot, 0, ref.id), encode_meta(replace(meta, head=50, freed=50)))
-    stream_store.drop_records(kv, trimmed, 0, ref, -1, 50)
+    store.stage(trimmed, [DropRecords(ref, -1, 50)])
     kv.write(trimmed)
     (freed,) = [op for op in trimmed.ops if isinstance(op, DeleteRange)]
     sweep = WriteBatch()

@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from durable_streams_cluster.streams import json_mode
-from durable_streams_cluster.streams.json_mode import InvalidJson, cut_after
+from durable_streams_cluster.streams.json_mode import InvalidJson
+from tests.fuzz.json_text import cut_after
 
 
 def join(messages: list[bytes]) -> bytes:

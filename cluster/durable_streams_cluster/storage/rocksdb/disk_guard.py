@@ -143,8 +143,8 @@ class Room:
         Rewriting files that only lacked room is none: all is as it was before, and RocksDB goes on. But a second such
         failure before it found room again makes it write its memtables out by itself then, and so switch its WAL. So
         nothing is rewritten for a while after the first, and the second is a failure. What was to be rewritten when the
-        first one failed is put off by RocksDB itself (``faults.is_put_off``): that is counted, too, once a family, and
-        is none. Several may come between two looks: the diary tells them apart.
+        first one failed is put off by RocksDB itself (``io_errors.is_put_off``): that is counted, too, once a family,
+        and is none. Several may come between two looks: the diary tells them apart.
 
         Raises:
             OSError: as the system says.

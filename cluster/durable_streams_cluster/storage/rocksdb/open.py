@@ -64,7 +64,7 @@ class Setup:
     flush_bytes: int
     """Sizes of table files and levels follow from it, so that a ``DiskPlan``'s reserve holds the largest rewrite."""
     compacting: bool = True
-    """False: begin without rewriting files, for lack of room; ``rocks_room`` turns it on."""
+    """False: begin without rewriting files, for lack of room; ``disk_guard`` turns it on."""
 
     def open(self, path: Path, mode: DBRecoveryMode, *, read_only: bool = False, wal_dir: Path | None = None) -> Rdict:
         """Open RocksDB at ``path``; whatever it says against it is an ``Exception``."""

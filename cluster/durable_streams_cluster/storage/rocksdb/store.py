@@ -1,7 +1,6 @@
 """The durable store: ``Kv`` on RocksDB, and where every sync and every WAL switch of a node happens.
 
-Only ``storage.rocks*`` imports rocksdict. What it does with the interpreter lock, measured on 0.3.29: ``write`` and
-reads hold it, ``flush_wal``, ``flush`` and ``close`` release it.
+Measured on rocksdict 0.3.29: ``write`` and reads hold the GIL; ``flush_wal``, ``flush`` and ``close`` release it.
 """
 
 import contextlib
@@ -48,6 +47,7 @@ class RocksKv(RocksReader):
 
     def __init__(
         self,
+        *,
         directory: DataDir,
         durable: DurableTurn,
         database: Rdict,
@@ -133,7 +133,15 @@ class RocksKv(RocksReader):
             sync_directory(path)
             if turn != durable.turn:
                 durable.record(turn)  # recovery wrote it into table files
-            opened = cls(directory, durable, database, turn, setup, share, clock or SystemClock())
+            opened = cls(
+                directory=directory,
+                durable=durable,
+                database=database,
+                turn=turn,
+                setup=setup,
+                share=share,
+                clock=clock or SystemClock(),
+            )
         except OSError as error:
             _release(directory, durable)
             advice = io_errors.NO_ROOM if io_errors.is_full(error) else io_errors.UNREADABLE

@@ -85,7 +85,7 @@ def check_families(turns: Mapping[str, bytes | None], newest: int, manifest: Pat
     """Refuse a store in which one family ends before the others.
 
     Args:
-        turns: the value of ``FAMILY_TURN`` by family; none has one in a store that only older versions wrote.
+        turns: the value of ``FAMILY_TURN`` by family; a store has none before its first write.
         newest: the newest turn, as of ``check_turns``.
         manifest: what tells RocksDB which table files belong to which family.
 
@@ -93,7 +93,7 @@ def check_families(turns: Mapping[str, bytes | None], newest: int, manifest: Pat
         CorruptData: some family ends at another turn than the store.
 
     """
-    if all(turn is None for turn in turns.values()):
+    if newest == 0 and all(turn is None for turn in turns.values()):
         return
     for family, turn in turns.items():
         found = -1 if turn is None else int.from_bytes(turn, "big")

@@ -106,8 +106,10 @@ def test_every_family_knows_its_newest_turn(kv: RocksKv) -> None:
         assert kv.get(family, FAMILY_TURN) == (3).to_bytes(8, "big")
 
 
-def test_a_store_of_an_older_version_has_no_turns_in_its_families() -> None:
-    check_families({"log": None, "data": None}, 7, Path("MANIFEST-000005"))
+def test_families_may_lack_a_turn_only_before_the_first_write() -> None:
+    check_families({"log": None, "data": None}, 0, Path("MANIFEST-000005"))
+    with pytest.raises(CorruptData):
+        check_families({"log": None, "data": None}, 7, Path("MANIFEST-000005"))
     check_families({"log": (7).to_bytes(8, "big"), "data": (7).to_bytes(8, "big")}, 7, Path("MANIFEST-000005"))
     with pytest.raises(CorruptData, match=r"MANIFEST-000005 .* turn 7 of the store, but to turn -1 of the family data"):
         check_families({"log": (7).to_bytes(8, "big"), "data": None}, 7, Path("MANIFEST-000005"))
