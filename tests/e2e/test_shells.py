@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from durable_streams_client.cli import main
-from durable_streams_client.cli.completion import known, script
+from durable_streams_client.cli.completion import generate_script
 
 pytestmark = pytest.mark.nightly(part="docs")
 
@@ -16,18 +16,23 @@ def written(folder: Path, shell: str) -> str:
     """The script; this fails where the shell is missing: skipping would hide that nobody ever tried it."""
     assert shutil.which(shell), f"needs {shell}: apt-get install -y {shell}"
     file = folder / f"completion.{shell}"
-    file.write_text(script(shell, known(main._COMMANDS)), encoding="utf-8")
+    file.write_text(generate_script(main.build_parser(), shell), encoding="utf-8")
     return str(file)
 
 
-def test_zsh_can_read_it(tmp_path: Path) -> None:
-    subprocess.run(["zsh", "-f", "-n", written(tmp_path, "zsh")], check=True)
+def test_zsh_registers_both_program_names(tmp_path: Path) -> None:
+    file = Path(written(tmp_path, "zsh"))
+    subprocess.run(["zsh", "-f", "-n", file], check=True)
+    file.rename(tmp_path / "_durable-streams")
+    commands = f"fpath=({tmp_path} $fpath); autoload compinit; compinit -u -D; print -l ${{(k)_comps[(I)durable-*]}}"
+    done = subprocess.run(["zsh", "-f", "-c", commands], capture_output=True, text=True, check=True)
+    assert sorted(done.stdout.split()) == ["durable-streams", "durable-streams-cluster"]
 
 
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        ("durable-streams ", sorted(main._COMMANDS)),
+        ("durable-streams ", sorted(main.build_parser().commands)),
         ("durable-streams-cluster admin st", ["status"]),
         ("durable-streams append x --output ", ["json", "table"]),
         ("durable-streams append append --b", ["--batch-json"]),

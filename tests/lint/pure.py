@@ -29,7 +29,7 @@ _MODULES_BY_PACKAGE = {
     f"{CLUSTER}.storage": "codecs keys kv memory raft_log snapshot stream_reader stream_store",
     f"{CLUSTER}.transport": "codec handshake send_queue",
     CLIENT: "errors types",
-    f"{CLIENT}.cli": "argtypes",
+    f"{CLIENT}.cli": "admin_output argtypes",
     f"{CLIENT}.transport": "control http.codec",
     f"{CLIENT}.yjs": "updates",
 }
@@ -45,10 +45,7 @@ PURE_DEFINITIONS = {
     f"{CLIENT}.cli.admin": "archive",
     f"{CLIENT}.cli.bench": "as_text as_json",
     f"{CLIENT}.cli.import_export": "default_format exported Importer",
-    f"{CLIENT}.cli.output": (
-        "status_text members_text usage_text status_json members_json change_json usage_json leader_json "
-        "printable table"
-    ),
+    f"{CLIENT}.cli.output": "printable table",
     f"{CLIENT}.streams.producer": "ProducerLimits Accumulator",
     f"{CLIENT}.transport.grpc.codec": "create append write written created head listed page decode_error control_of",
     f"{CLIENT}.transport.grpc.routing": "Routes",

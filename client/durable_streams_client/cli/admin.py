@@ -1,7 +1,4 @@
-"""The file that ``admin doctor`` makes. Pure.
-
-``durable-streams admin``: what operators type, and what they are shown.
-"""
+"""``durable-streams admin``: cluster status, membership changes and the support bundle."""
 
 import argparse
 import asyncio
@@ -10,16 +7,212 @@ import json
 import os
 import sys
 import tarfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC, datetime
+from functools import partial
 
 from durable_streams_client.admin.client import Admin, AdminError
-from durable_streams_client.cli import argtypes as arguments
-from durable_streams_client.cli import backup
-from durable_streams_client.cli import common as identity
-from durable_streams_client.cli import output as text
-from durable_streams_client.transport.base import DEFAULT_TARGET
+from durable_streams_client.cli import admin_output, argtypes, backup, common
+from durable_streams_client.cli.output import printable
+from durable_streams_client.cli.parser import CommandParser
 from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest, Member
+
+_EPILOG = """\
+Any node answers at its --grpc address, and forwards changes to the leader.
+
+examples:
+  durable-streams admin status
+  durable-streams admin status --target a:4438,b:4438,c:4438 -o json
+  durable-streams admin add n4=d:4439      # after starting durable-streams serve --node n4 --join ... on d
+  durable-streams admin remove n2
+  durable-streams admin transfer n3        # before stopping the leader
+  durable-streams admin backup create /mnt/backups --keep 7
+  durable-streams admin usage              # storage per owner
+  durable-streams admin doctor             # write a support bundle
+
+exit codes: 0 done, 1 refused, unreachable or outcome unknown, 2 bad usage
+"""
+_STATUS = """\
+Show the leader and, for each member: readiness, term, first and last log index, committed and applied index, disk
+space, and LAG, the number of committed entries that the member is not known to have stored. The contacted node waits
+up to two seconds for the others. The exit code is 0 even if members are down.
+"""
+_MEMBERS = "List the voters and learners. A learner receives the log but does not count towards a quorum."
+_ADD = """\
+Add a node that was started on an empty data directory with --join. HOST:PEERPORT is its peer listener. Such a node
+normally joins by itself; use this command if it cannot reach its --join addresses. The node starts as a learner and
+becomes a voter five seconds after it has caught up. It replaces an unreachable member of the same name.
+"""
+_USAGE = """\
+Show the number of streams and stored bytes per owner, largest first. Only streams created while the nodes had an
+auth-file have an owner. The limits in that file (streams, stored-bytes) apply to these numbers.
+"""
+_PROMOTE = "Promote a learner that has caught up to voter. This is automatic unless it was added with --learner."
+_REMOVE = """\
+Remove a member permanently, then stop its process. Its data directory cannot rejoin, but the node can join again with
+an empty one. If the member is the leader, another node takes over. A reachable majority of voters must remain.
+"""
+_DOCTOR = """\
+Write a support bundle: the cluster status and, for every reachable node, its settings, health checks, metrics, recent
+log lines, tasks and platform. This also works without a leader.
+"""
+_ABOUT_FILE = """\
+written: {}
+It has settings, addresses and log lines, which may have paths of streams: look through it before you give it away.
+"""
+_TRANSFER = (
+    "Transfer leadership to NODE, or to the most up-to-date voter. Requests are delayed briefly but do not fail."
+)
+
+_Action = Callable[[argparse.Namespace], Coroutine[None, None, str]]
+
+
+def configure(parser: CommandParser) -> None:
+    """Add the ``admin`` commands that talk to a running cluster. The server package adds the offline ones."""
+    parser.define(None, "Inspect a cluster, change its members and back it up.", _EPILOG)
+
+    def action(name: str, summary: str, description: str) -> CommandParser:
+        child = parser.add_command(name, summary)
+        child.define(partial(_handle, partial(_execute, name)), description, _EPILOG)
+        _add_options(child)
+        return child
+
+    action("status", "show the status of the cluster and its members", _STATUS)
+    action("members", "list the members", _MEMBERS)
+    action("usage", "show storage use per owner", _USAGE)
+    add = action("add", "add a member", _ADD)
+    add.add_argument("member", metavar="NODE=HOST:PEERPORT", type=_member, help="the node's name and peer address")
+    add.add_argument("--learner", action="store_true", help="do not promote the node to voter automatically")
+    action("doctor", "write a support bundle", _DOCTOR).add_argument(
+        "--file", metavar="FILE", help="a new file (default durable-streams-doctor-TIME.tar.gz), or - for stdout"
+    )
+    action("promote", "promote a learner to voter", _PROMOTE).add_argument("node", metavar="NODE", help="a learner")
+    action("remove", "remove a member permanently", _REMOVE).add_argument("node", metavar="NODE", help="a member")
+    action("transfer", "transfer leadership", _TRANSFER).add_argument(
+        "node", metavar="NODE", nargs="?", help="a voter (default: the most up-to-date one)"
+    )
+    _configure_backup(parser.add_command("backup", "create, list and verify backups"))
+
+
+def _configure_backup(parser: CommandParser) -> None:
+    parser.define(None, backup.DESCRIPTION, backup.EPILOG)
+
+    def action(name: str, summary: str, description: str) -> CommandParser:
+        child = parser.add_command(name, summary)
+        child.define(partial(_handle, partial(backup.execute, name)), description, backup.EPILOG)
+        child.add_argument("place", metavar="PLACE", help="a directory, or s3://BUCKET/PREFIX")
+        return child
+
+    create = action("create", "create a backup", backup.CREATE)
+    create.add_argument(
+        "--keep", metavar="N", type=argtypes.count, help="then delete all but the newest N backups of this cluster"
+    )
+    _add_options(create)
+    common.add_output_option(action("list", "list the backups", "List the backups."))
+    verify = action("verify", "verify the checksums of backups", backup.VERIFY)
+    verify.add_argument("backup", metavar="BACKUP", nargs="?", help="the ID of one backup (default: all)")
+    for child in (create, verify):
+        child.add_argument(
+            "--rate",
+            metavar="SIZE",
+            type=argtypes.size,
+            default=backup.RATE,
+            help="read at most this much per second (default 50MiB)",
+        )
+
+
+def _add_options(parser: CommandParser) -> None:
+    common.add_connection_options(parser, grpc_only=True, timeout_s=20.0)
+    common.add_output_option(parser)
+
+
+def _member(given: str) -> tuple[str, str]:
+    node, equals, address = given.partition("=")
+    if not (node and equals):
+        raise argparse.ArgumentTypeError(f"{given!r} is not NODE=HOST:PEERPORT, like n4=10.0.0.4:4439")
+    return node, argtypes.address(address, "of the node's peer listener")
+
+
+def _handle(action: _Action, parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
+    # Silence gRPC's C core, which logs to standard error. This must be set before the first channel opens.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    options = parser.parse_args(argv)
+    if "target" in options:
+        common.resolve_connection(parser, options, environ)
+    try:
+        sys.stdout.write(asyncio.run(action(options)))
+    except AdminError as error:
+        return common.failed(str(error), common.EXIT_FAILED)
+    except KeyboardInterrupt:
+        sys.stderr.write("durable-streams: interrupted: a change that was asked for may yet happen\n")
+        return common.EXIT_FAILED
+    return common.EXIT_OK
+
+
+async def _execute(action: str, options: argparse.Namespace) -> str:
+    """Perform the action and return the text to print. Raises AdminError."""
+    admin, as_json = Admin(options.target, options.timeout, options.token, options.tls), options.output == "json"
+    match action:
+        case "status":
+            reply = await admin.status()
+            return admin_output.status_json(reply) if as_json else admin_output.status_text(reply)
+        case "members":
+            reply = await admin.status(members_only=True)
+            return admin_output.members_json(reply) if as_json else admin_output.members_text(reply)
+        case "usage":
+            owners = await admin.usage()
+            return admin_output.usage_json(owners) if as_json else admin_output.usage_text(owners)
+        case "transfer":
+            return await _transfer(admin, options.node, as_json=as_json)
+        case "doctor":
+            return await _doctor(admin, options.file)
+        case "add":
+            node, address = options.member
+            joins = Member(node=node, address=address, rises=not options.learner)
+            changed = await admin.change(ChangeRequest(join=joins))
+        case "promote":
+            node = options.node
+            changed = await admin.change(ChangeRequest(promote=node))
+        case "remove":
+            node = options.node
+            changed = await admin.change(ChangeRequest(remove=node))
+        case other:
+            raise AssertionError(other)
+    return admin_output.change_json(changed) if as_json else f"{printable(changed.text) or _become(node, changed)}\n"
+
+
+async def _transfer(admin: Admin, to: str | None, *, as_json: bool) -> str:
+    await admin.change(ChangeRequest(transfer=to or ""))
+    now = await admin.leader()
+    if to not in (None, now.leader):
+        raise AdminError(f"{now.leader} leads in term {now.term}, and not {to}. Next step: ask again")
+    return admin_output.leader_json(now) if as_json else f"{now.leader} leads in term {now.term}\n"
+
+
+async def _doctor(admin: Admin, given: str | None) -> str:
+    diagnosis = await admin.diagnose()
+    try:
+        status = admin_output.status_json(await admin.status())
+    except AdminError as error:
+        status = json.dumps({"error": str(error)}) + "\n"
+    now = datetime.now(UTC)
+    failures = json.dumps(diagnosis.failures, indent=1) + "\n"
+    files = {"status.json": status, "failures.json": failures}
+    content = archive(diagnosis.parts, files, int(now.timestamp()))
+    lines = [f"{node}: {', '.join(sorted(texts))}" for node, texts in sorted(diagnosis.parts.items())]
+    lines += [f"{target} does not answer: {why}" for target, why in sorted(diagnosis.failures.items())]
+    file = given or f"durable-streams-doctor-{now:%Y%m%dT%H%M%SZ}.tar.gz"
+    said = "".join(f"{printable(line)}\n" for line in [*lines, *_ABOUT_FILE.format(file).splitlines()])
+    if file == "-":
+        sys.stdout.buffer.write(content)
+        sys.stderr.write(said)
+        return ""
+    try:
+        with open(file, "xb") as output:  # noqa: ASYNC230  # nothing else runs here
+            output.write(content)
+    except OSError as error:
+        raise AdminError(f"cannot write {file}: {error.strerror}. Next step: name another file with --file") from error
+    return said
 
 
 def archive(parts: Mapping[str, Mapping[str, str]], files: Mapping[str, str], now_s: int) -> bytes:
@@ -38,149 +231,9 @@ def archive(parts: Mapping[str, Mapping[str, str]], files: Mapping[str, str], no
 
 
 def _plain(name: str) -> str:
-    """A name that stays in its folder, whatever a node says."""
+    """Sanitize a name from a node so that it cannot escape its directory in the archive."""
     plain = "".join(each if each.isalnum() or each in "-_." else "_" for each in name)
     return plain.lstrip(".") or "_"
-
-
-EXIT_OK, EXIT_REFUSED, EXIT_USAGE = 0, 1, 2
-
-_EPILOG = """\
-Any node of the cluster answers, at its --grpc address; changes are handed on to the one that leads.
-
-examples:
-  durable-streams admin status
-  durable-streams admin status --target a:4438,b:4438,c:4438 -o json
-  durable-streams admin add n4=d:4439      # n4 waits there: durable-streams serve --node n4 --join ... on d
-  durable-streams admin remove n2
-  durable-streams admin transfer n3        # before n1, which leads, is taken down
-  durable-streams admin backup create /mnt/backups --keep 7
-  durable-streams admin usage              # who keeps how much
-  durable-streams admin doctor             # a file with all that support needs
-
-exit codes: 0 done, 1 refused, or nobody could be reached, or it is not known whether it was done, 2 bad usage
-"""
-_STATUS = """\
-Show who leads and, of each member: whether it is ready; its term; the first and last entry of its log, what it knows to
-be committed and what it shows; LAG, how many entries that the leader has committed are not known to be stored there;
-and its disk. The node that is asked asks the others, for two seconds at most. Exit code 0 also when members are down.
-"""
-_MEMBERS = "Show who belongs to the cluster: voters, and learners, which are sent everything and count for no majority."
-_ADD = """\
-Take in a node that waits at HOST:PEERPORT, its peer listener: one that was started on an empty data directory with
---join. Such a node asks by itself; this is for one that cannot reach the addresses it was given. It learns what the
-cluster holds and, five seconds after it has caught up, becomes a voter. A member of the same name that is not heard
-from is replaced by it.
-"""
-_USAGE = """\
-Show how many streams those who made them have, and how many bytes these hold: the most first. That is known of streams
-that were made since nodes have an auth-file; its limits (streams, stored-bytes) bound it.
-"""
-_PROMOTE = (
-    "Let a learner that has caught up be a voter. All but those that were added with --learner rise by themselves."
-)
-_REMOVE = """\
-Let a member belong to the cluster no more, for good: its data directory cannot come back, an empty one can. Then end
-its process. If it leads, another node does afterwards. Removing a voter must leave a majority that is heard from.
-"""
-_DOCTOR = """\
-Write a file with what somebody who looks for the cause of a trouble wants to see: of every node that can be found, its
-settings, checks, metrics, newest log lines, tasks and what it runs on; and the status of the cluster. It also works
-when nobody leads.
-"""
-_ABOUT_FILE = """\
-written: {}
-It has settings, addresses and log lines, which may have paths of streams: look through it before you give it away.
-"""
-_TRANSFER = "Let NODE lead, or the voter that has most. Requests go on: they wait for a moment."
-
-
-def run(argv: Sequence[str], environ: Mapping[str, str]) -> int:
-    """Run ``admin ...`` and return the exit code. ``argv`` is what comes after ``admin``."""
-    # gRPC's C core writes lines of its own among ours; to be said before its first channel.
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    try:
-        options = _parse(argv, environ)
-    except SystemExit as exit_:  # argparse has printed help (0) or its complaint (2)
-        return EXIT_USAGE if exit_.code else EXIT_OK
-    try:
-        said = asyncio.run(_answer(options))
-    except AdminError as error:
-        sys.stderr.write(f"durable-streams: error: {text.printable(str(error))}\n")
-        return EXIT_REFUSED
-    except KeyboardInterrupt:
-        sys.stderr.write("durable-streams: interrupted: a change that was asked for may yet happen\n")
-        return EXIT_REFUSED
-    sys.stdout.write(said)
-    return EXIT_OK
-
-
-async def _answer(options: argparse.Namespace) -> str:
-    """Do what was asked for, and return what to print. Raises AdminError."""
-    if options.action == "backup":
-        return await backup.answer(options)
-    admin, as_json = Admin(options.target, options.timeout, options.token, options.tls), options.output == "json"
-    match options.action:
-        case "status":
-            reply = await admin.status()
-            return text.status_json(reply) if as_json else text.status_text(reply)
-        case "members":
-            reply = await admin.status(members_only=True)
-            return text.members_json(reply) if as_json else text.members_text(reply)
-        case "usage":
-            owners = await admin.usage()
-            return text.usage_json(owners) if as_json else text.usage_text(owners)
-        case "transfer":
-            return await _transfer(admin, options.node, as_json=as_json)
-        case "doctor":
-            return await _doctor(admin, options.file)
-        case "add":
-            node, address = options.member
-            joins = Member(node=node, address=address, rises=not options.learner)
-            changed = await admin.change(ChangeRequest(join=joins))
-        case "promote":
-            node = options.node
-            changed = await admin.change(ChangeRequest(promote=node))
-        case "remove":
-            node = options.node
-            changed = await admin.change(ChangeRequest(remove=node))
-        case other:
-            raise AssertionError(other)
-    return text.change_json(changed) if as_json else f"{text.printable(changed.text) or _become(node, changed)}\n"
-
-
-async def _transfer(admin: Admin, to: str | None, *, as_json: bool) -> str:
-    await admin.change(ChangeRequest(transfer=to or ""))
-    now = await admin.leader()
-    if to not in (None, now.leader):
-        raise AdminError(f"{now.leader} leads in term {now.term}, and not {to}. Next step: ask again")
-    return text.leader_json(now) if as_json else f"{now.leader} leads in term {now.term}\n"
-
-
-async def _doctor(admin: Admin, given: str | None) -> str:
-    diagnosis = await admin.diagnose()
-    try:
-        status = text.status_json(await admin.status())
-    except AdminError as error:
-        status = json.dumps({"error": str(error)}) + "\n"
-    now = datetime.now(UTC)
-    failures = json.dumps(diagnosis.failures, indent=1) + "\n"
-    files = {"status.json": status, "failures.json": failures}
-    content = archive(diagnosis.parts, files, int(now.timestamp()))
-    lines = [f"{node}: {', '.join(sorted(texts))}" for node, texts in sorted(diagnosis.parts.items())]
-    lines += [f"{target} does not answer: {why}" for target, why in sorted(diagnosis.failures.items())]
-    file = given or f"durable-streams-doctor-{now:%Y%m%dT%H%M%SZ}.tar.gz"
-    said = "".join(f"{text.printable(line)}\n" for line in [*lines, *_ABOUT_FILE.format(file).splitlines()])
-    if file == "-":
-        sys.stdout.buffer.write(content)
-        sys.stderr.write(said)
-        return ""
-    try:
-        with open(file, "xb") as output:  # noqa: ASYNC230  # nothing else runs here
-            output.write(content)
-    except OSError as error:
-        raise AdminError(f"cannot write {file}: {error.strerror}. Next step: name another file with --file") from error
-    return said
 
 
 def _become(node: str, reply: ChangeReply) -> str:
@@ -193,95 +246,3 @@ def _become(node: str, reply: ChangeReply) -> str:
     if member.rises:
         return f"{node} is a learner, and a voter as soon as it has caught up: see durable-streams admin status"
     return f"{node} is a learner until it is promoted: durable-streams admin promote {node}"
-
-
-# --- Arguments.
-
-
-def _member(given: str) -> tuple[str, str]:
-    node, equals, address = given.partition("=")
-    if not (node and equals):
-        raise argparse.ArgumentTypeError(f"{given!r} is not NODE=HOST:PEERPORT, like n4=10.0.0.4:4439")
-    return node, arguments.address(address, "of the node's peer listener")
-
-
-def build() -> argparse.ArgumentParser:
-    """The parser of all actions."""
-    parser = argparse.ArgumentParser(
-        prog="durable-streams admin",
-        description="See how a cluster is, and change who belongs to it.",
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-
-    def action(name: str, short: str, long: str) -> argparse.ArgumentParser:
-        each = actions.add_parser(
-            name,
-            help=short,
-            description=long,
-            epilog=_EPILOG,
-            formatter_class=argparse.RawDescriptionHelpFormatter,
-            allow_abbrev=False,
-        )
-        _add_common(each)
-        return each
-
-    action("status", "how the cluster and its members are", _STATUS)
-    action("members", "who belongs to the cluster", _MEMBERS)
-    action("usage", "who keeps how much", _USAGE)
-    add = action("add", "take in a node that waits to join", _ADD)
-    add.add_argument("member", metavar="NODE=HOST:PEERPORT", type=_member, help="its name, and its peer listener")
-    add.add_argument("--learner", action="store_true", help="it does not become a voter by itself")
-    action("doctor", "a file with all that support needs", _DOCTOR).add_argument(
-        "--file",
-        metavar="FILE",
-        help="a new file (default durable-streams-doctor-TIME.tar.gz, here), or - for stdout",
-    )
-    action("promote", "let a learner count", _PROMOTE).add_argument("node", metavar="NODE", help="a learner")
-    action("remove", "let a member go, for good", _REMOVE).add_argument("node", metavar="NODE", help="a member")
-    action("transfer", "let another node lead", _TRANSFER).add_argument(
-        "node", metavar="NODE", nargs="?", help="a voter (default: the one that has most)"
-    )
-    backup.add(actions, _add_common)
-    # Listed here, and answered by the cluster (``cli``): they open data directories, and ask no node.
-    actions.add_parser("restore", help="offline: a data directory from a backup", add_help=False)
-    actions.add_parser("verify", help="offline: read a data directory through", add_help=False)
-    actions.add_parser("recover", help="offline: when a majority is lost for good", add_help=False)
-    return parser
-
-
-def _parse(argv: Sequence[str], environ: Mapping[str, str]) -> argparse.Namespace:
-    parser = build()
-    options = parser.parse_args(argv)
-    if "target" not in options:
-        return options
-    if options.target is None:
-        try:
-            options.target = arguments.targets(environ.get(arguments.TARGET_ENV) or DEFAULT_TARGET)
-        except argparse.ArgumentTypeError as error:
-            parser.error(f"environment {arguments.TARGET_ENV}: {error}")
-    try:
-        identity.take_identity(options, environ)
-    except ValueError as error:
-        parser.error(str(error))
-    return options
-
-
-def _add_common(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--target",
-        metavar="HOST:GRPC,...",
-        type=arguments.targets,
-        help=f"nodes to ask, one after the other (default DURABLE_STREAMS_TARGET, else {DEFAULT_TARGET})",
-    )
-    identity.add_identity(parser)
-    parser.add_argument("-o", "--output", choices=("table", "json"), default="table", help="(default table)")
-    parser.add_argument(
-        "--timeout",
-        metavar="TIME",
-        type=arguments.seconds,
-        default=20.0,
-        help="how long to wait, as for a leader (default 20s)",
-    )

@@ -1,22 +1,16 @@
-"""How values are written on the command line. Pure; each raises ArgumentTypeError with the rule that was broken."""
+"""argparse ``type`` functions. Each raises ArgumentTypeError with the rule that the value violates."""
 
 import argparse
+import contextlib
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import datetime
-from ipaddress import ip_address
-from urllib.parse import urlsplit
 
-TARGET_ENV = "DURABLE_STREAMS_TARGET"
-TOKEN_ENV = "DURABLE_STREAMS_TOKEN"  # noqa: S105  # a name
-CA_ENV = "DURABLE_STREAMS_CA"
-AUTH_FILE_ENV = "DURABLE_STREAMS_AUTH_FILE"
-
-_UNITS: Mapping[str, float] = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+from durable_streams_client._internal.parsing import parse_seconds, parse_size, split_address
 
 
 def targets(given: str) -> list[str]:
-    """``HOST:PORT,...`` of listeners for clients."""
+    """Parse a comma-separated list of gRPC addresses."""
     found = [each.strip() for each in given.split(",") if each.strip()]
     if not found:
         raise argparse.ArgumentTypeError("names no node: write HOST:PORT of its --grpc listener")
@@ -24,40 +18,37 @@ def targets(given: str) -> list[str]:
 
 
 def cluster(given: str) -> list[str]:
-    """The same, or one URL."""
+    """Parse a comma-separated list of gRPC addresses, or one HTTP URL."""
     if given.startswith(("http://", "https://")):
         return [given]
     return targets(given)
 
 
 def address(given: str, what: str) -> str:
-    """``HOST:PORT``; ``what`` says of what."""
-    found = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[^\s:/@\[\]]+):([0-9]{1,5})", given)
-    if found is None or not 0 < int(found[2]) <= 65535:
-        raise argparse.ArgumentTypeError(f"{given!r} is not HOST:PORT {what}")
-    return given
-
-
-def is_here(target: str) -> bool:
-    """Whether this ``HOST:PORT`` or URL is of this machine, and no other can answer."""
-    host = urlsplit(target if "://" in target else f"//{target}").hostname or ""
-    try:
-        return host == "localhost" or ip_address(host).is_loopback
-    except ValueError:
-        return False
+    """Validate a ``HOST:PORT`` to connect to. ``what`` names the listener in the error message."""
+    with contextlib.suppress(ValueError):
+        if split_address(given)[1]:
+            return given
+    raise argparse.ArgumentTypeError(f"{given!r} is not HOST:PORT {what}")
 
 
 def seconds(given: str) -> float:
-    """A time."""
-    found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,3})?)(ms|s|m|h|d)", given)
-    value = float(found[1]) * _UNITS[found[2]] if found else 0.0
-    if value <= 0:
-        raise argparse.ArgumentTypeError(f"{given!r} is not a time: write 500ms, 30s, 2m, 12h or 7d")
-    return value
+    """Parse a positive duration into seconds."""
+    with contextlib.suppress(ValueError):
+        if value := parse_seconds(given):
+            return value
+    raise argparse.ArgumentTypeError(f"{given!r} is not a time: write 500ms, 30s, 2m, 12h or 7d")
+
+
+def size(given: str) -> int:
+    """Parse a positive size into bytes."""
+    with contextlib.suppress(ValueError):
+        return parse_size(given)
+    raise argparse.ArgumentTypeError(f"{given!r} is not a size: write bytes, or 50MiB, 1GB and so on")
 
 
 def whole_seconds(given: str) -> int:
-    """A time that is whole seconds."""
+    """Parse a duration that is a whole number of seconds."""
     value = seconds(given)
     if value != int(value):
         raise argparse.ArgumentTypeError(f"{given!r} is not a whole number of seconds")
@@ -65,7 +56,7 @@ def whole_seconds(given: str) -> int:
 
 
 def unix_ms(given: str) -> int:
-    """A date and time, as Unix milliseconds."""
+    """Parse an ISO 8601 timestamp into Unix milliseconds."""
     try:
         moment = datetime.fromisoformat(given)
     except ValueError:
@@ -79,14 +70,14 @@ def unix_ms(given: str) -> int:
 
 
 def count(given: str) -> int:
-    """A number from 1 on."""
+    """Parse a positive integer."""
     if not re.fullmatch(r"[0-9]{1,9}", given) or int(given) == 0:
         raise argparse.ArgumentTypeError(f"{given!r} is not a number from 1 on")
     return int(given)
 
 
 def up_to(most: int) -> Callable[[str], int]:
-    """A number from 1 to ``most``."""
+    """Return a parser of integers from 1 to ``most``."""
 
     def number(given: str) -> int:
         found = count(given)
@@ -98,6 +89,6 @@ def up_to(most: int) -> Callable[[str], int]:
 
 
 def unescaped(text: str) -> str:
-    r"""What is typed: ``\n``, ``\r``, ``\t`` and ``\\`` stand for what they do elsewhere."""
+    r"""Replace the escapes ``\n``, ``\r``, ``\t`` and ``\\`` with the characters they denote."""
     known = {"n": "\n", "r": "\r", "t": "\t", "\\": "\\"}
     return re.sub(r"\\([nrt\\])", lambda match: known[match[1]], text)

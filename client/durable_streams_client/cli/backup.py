@@ -1,39 +1,31 @@
-"""``durable-streams admin backup``: what operators type, and what they are shown."""
+"""``durable-streams admin backup``: create, list and verify backups. ``admin`` defines the options."""
 
 import argparse
 import asyncio
 import json
 import os
-import re
 import sys
-from collections.abc import Callable
 from datetime import UTC, datetime
 
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest
 from durable_streams_client.admin.backup.repository import Place, PlaceError, place
 from durable_streams_client.admin.client import Admin, AdminError
-from durable_streams_client.cli import argtypes as arguments
 from durable_streams_client.cli.output import Progress, printable, table
 
-_UNITS = {"": 1, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "KB": 10**3, "MB": 10**6, "GB": 10**9}
-
 RATE = 50 * 2**20
-"""Bytes a second. The disk of a node has other work."""
+"""The default read limit in bytes per second. It leaves disk bandwidth for the node."""
 NICE = 10
-"""These commands may run beside a node, whose appends come first."""
+"""These commands may run on a node's machine, where appends take priority."""
 
-_DESCRIPTION = "Keep copies of a whole cluster in a folder, or in a bucket of an S3-compatible store."
-_CREATE = """\
-Store all that the cluster holds as of now, while it goes on: any node gives it, and all that was acknowledged before is
-in it. What an earlier backup of the same node has is not read and not stored again.
+DESCRIPTION = "Back up a whole cluster to a directory or an S3-compatible bucket."
+CREATE = """\
+Back up a running cluster from any node. The backup contains every write acknowledged before it started. Files that an
+earlier backup of the same node contains are not read or stored again.
 """
-_LIST = "Show which backups there are."
-_VERIFY = (
-    "Read backups through, and compare each file with its checksum. To be sure of all else, restore one somewhere."
-)
-_EPILOG = """\
-PLACE is a folder, or s3://BUCKET/PREFIX; that takes durable-streams-cluster[s3], and is set up as any AWS program
+VERIFY = "Read backups and verify the checksum of each file. Only a restore tests a backup completely."
+EPILOG = """\
+PLACE is a directory or s3://BUCKET/PREFIX. S3 needs durable-streams-cluster[s3] and uses the standard AWS settings
 (AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY).
 
 examples:
@@ -43,51 +35,17 @@ examples:
   durable-streams admin backup verify /mnt/backups
   durable-streams admin restore /mnt/backups /var/lib/durable-streams
 
-exit codes: 0 done, 1 refused, damaged or nobody could be reached, 2 bad usage
+exit codes: 0 done, 1 refused, damaged or unreachable, 2 bad usage
 """
 
 
-def add(actions: "argparse._SubParsersAction[argparse.ArgumentParser]", common: Callable[..., None]) -> None:
-    """Its parsers, among those of other actions; ``common``: adds the options that all have which ask nodes."""
-    words = {"epilog": _EPILOG, "formatter_class": argparse.RawDescriptionHelpFormatter, "allow_abbrev": False}
-    backup = actions.add_parser("backup", help="keep copies of all streams", description=_DESCRIPTION, **words)  # type: ignore[arg-type]
-    what = backup.add_subparsers(dest="what", required=True, metavar="WHAT")
-
-    def one(name: str, short: str, long: str) -> argparse.ArgumentParser:
-        each = what.add_parser(name, help=short, description=long, **words)  # type: ignore[arg-type]
-        each.add_argument("place", metavar="PLACE", help="a folder, or s3://BUCKET/PREFIX")
-        return each
-
-    create = one("create", "make one now", _CREATE)
-    create.add_argument(
-        "--keep", metavar="N", type=arguments.count, help="then delete all but the newest N backups of this cluster"
-    )
-    common(create)
-    output = one("list", "which there are", _LIST)
-    output.add_argument("-o", "--output", choices=("table", "json"), default="table", help="(default table)")
-    verify = one("verify", "read them through", _VERIFY)
-    verify.add_argument("backup", metavar="BACKUP", nargs="?", help="only this one (default: all)")
-    for each in (create, verify):
-        each.add_argument(
-            "--rate", metavar="SIZE", type=_size, default=RATE, help="read so much a second at most (default 50MiB)"
-        )
-
-
-def _size(given: str) -> int:
-    found = re.fullmatch(r"([0-9]{1,15})([A-Za-z]{0,3})", given)
-    size = int(found[1]) * _UNITS.get(found[2], 0) if found else 0
-    if not size:
-        raise argparse.ArgumentTypeError(f"{given!r} is not a size: write bytes, or 50MiB, 1GB and so on")
-    return size
-
-
-async def answer(options: argparse.Namespace) -> str:
-    """Do what was asked for, and return what to print. Raises AdminError."""
+async def execute(action: str, options: argparse.Namespace) -> str:
+    """Perform the action and return the text to print. Raises AdminError."""
     if os.getpriority(os.PRIO_PROCESS, 0) < NICE:
         os.setpriority(os.PRIO_PROCESS, 0, NICE)
     try:
         kept = await asyncio.to_thread(place, options.place, os.environ)
-        match options.what:
+        match action:
             case "create":
                 return await _create(kept, options)
             case "list":

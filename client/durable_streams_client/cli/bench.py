@@ -1,7 +1,4 @@
-"""What a benchmark measured, in figures: a table for people, JSON for programs. Pure: times are arguments.
-
-``durable-streams bench``: a quick look at what a cluster does, with streams that it makes and deletes.
-"""
+"""``durable-streams bench``: a quick throughput and latency test on temporary streams, and its report."""
 
 import argparse
 import asyncio
@@ -15,24 +12,83 @@ from typing import Any, TypeVar
 from uuid import uuid4
 
 from durable_streams_client import errors
-from durable_streams_client.cli import argtypes as arguments
-from durable_streams_client.cli import common
+from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.import_export import MAX_RECORD_BYTES
 from durable_streams_client.cli.output import Progress, printable, table
+from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
 from durable_streams_client.streams.consumer import Follower
 from durable_streams_client.streams.producer import ProducerLimits
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import START
 
+T = TypeVar("T")
+
 PHASES: Mapping[str, str] = {
-    "produce": "records through one Producer, as fast as it takes them, until all are acknowledged",
-    "append": "plain appends, --concurrency of them at a time: how long each waits until it is acknowledged",
-    "deliver": "one append at a time: how long until whoever follows the stream has it",
-    "read": "what produce wrote, from its start, again and again; without produce it is written first",
+    "produce": "throughput of one Producer, until all records are acknowledged",
+    "append": "latency of plain appends, with --concurrency of them in flight",
+    "deliver": "latency from an append to its delivery to a live reader, one append at a time",
+    "read": "throughput of rereading what produce wrote (written first if produce is not selected)",
 }
-"""What is measured, in this order."""
+"""The phases, in the order in which they run."""
+PHASE_MIB = 256
+"""The most that one phase appends, unless a single record is larger."""
+MAX_CONCURRENCY = 10_000
+STREAM_TTL_S = 3600
+"""Cleans up a stream that could not be deleted."""
+DELETE_TIMEOUT_S = 10.0
+PROGRESS_INTERVAL_S = 0.2
+
 _HEAD = ("PHASE", "RECORDS", "SECONDS", "RECORDS/S", "MB/S", "P50 MS", "P99 MS", "MAX MS")
+_DESCRIPTION = f"""\
+Run a quick benchmark. IT WRITES TO THE CLUSTER as fast as the cluster allows: each phase appends for --seconds, up to
+--count records or {PHASE_MIB} MiB. It uses its own streams, PATH/bench-RANDOM/PHASE, and deletes them at the end, even
+after an interrupt or a failure. A stream that cannot be deleted is reported, and expires an hour after its last use.
+"""
+_PHASES = "\n".join(f"  {name:<8} {what}" for name, what in PHASES.items())
+_EPILOG = f"""\
+phases, in this order:
+{_PHASES}
+
+The benchmark is one single-threaded client, so several clients together may achieve more. It competes for CPU with
+nodes on the same machine. Over HTTP, a client sends its appends to a stream one at a time regardless of --concurrency,
+so the latencies include queueing.
+
+examples:
+  durable-streams bench
+  durable-streams bench --phase append --concurrency 1 --size 1000
+  durable-streams bench tests/here --seconds 30 --target a:4438,b:4438,c:4438 -o json"""
+
+
+def register(root: CommandParser) -> None:
+    """Add the ``bench`` command."""
+    root.add_command("bench", "measure a cluster's throughput and latency", _configure)
+
+
+def _configure(parser: CommandParser) -> None:
+    parser.add_argument("path", metavar="PATH", nargs="?", default="", help="prefix of the streams (default: none)")
+    parser.add_argument(
+        "--phase", metavar="PHASE", choices=tuple(PHASES), action="append", help="run only this phase; repeatable"
+    )
+    parser.add_argument("--seconds", metavar="N", type=argtypes.count, default=5, help="time per phase (default 5)")
+    parser.add_argument(
+        "--count", metavar="N", type=argtypes.count, default=10_000_000, help="records per phase (default 10000000)"
+    )
+    parser.add_argument(
+        "--size", metavar="BYTES", type=argtypes.up_to(MAX_RECORD_BYTES), default=100, help="record size (default 100)"
+    )
+    parser.add_argument(
+        "--concurrency",
+        metavar="N",
+        type=argtypes.up_to(MAX_CONCURRENCY),
+        default=32,
+        help="plain appends in flight (default 32)",
+    )
+    common.define_client_command(parser, _bench, _DESCRIPTION, _EPILOG)
+    common.add_output_option(parser)
+
+
+# --- Report
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,84 +164,7 @@ def _fields(each: Measured) -> dict[str, object]:
     }
 
 
-T = TypeVar("T")
-
-PHASE_MIB = 256
-"""No phase appends more, unless one record is larger."""
-MOST_AT_A_TIME = 10_000
-KEPT_S = 3600
-"""A stream that could not be deleted ends by itself so many seconds after its last use."""
-DELETE_S = 10.0
-LOOK_S = 0.2
-"""How often (seconds) the bar moves."""
-
-_DESCRIPTION = f"""\
-Take a quick look at what a cluster does. IT WRITES TO THE CLUSTER, as fast as the cluster takes it: each phase appends
-for --seconds, and at most --count records or {PHASE_MIB} MiB. The streams are its own, PATH/bench-RANDOM/PHASE, and are
-deleted at the end, also when it is interrupted or fails. One that cannot be deleted is named, and ends by itself an
-hour after its last use.
-"""
-_PHASES = "\n".join(f"  {name:<8} {what}" for name, what in PHASES.items())
-_EPILOG = f"""\
-phases, in this order:
-{_PHASES}
-
-This is one client, a process with one thread: many clients together may get more. It shares the processors with nodes
-on the same machine, and both are slower for it. Over HTTP the appends of one client to one stream leave one after the
-other, whatever --concurrency is: the times are those in the queue.
-
-examples:
-  durable-streams bench
-  durable-streams bench --phase append --concurrency 1 --size 1000
-  durable-streams bench tests/here --seconds 30 --target a:4438,b:4438,c:4438 -o json
-
-{common.EXIT_CODES}
-"""
-
-
-def run(argv: Sequence[str], environ: Mapping[str, str]) -> int:
-    """Run ``bench`` and return the exit code; ``argv`` is what comes after it."""
-    parser = build()
-    try:
-        options = parser.parse_intermixed_args(list(argv))
-        common.take_environment(parser, options, environ)
-    except SystemExit as exit_:  # argparse has printed help (0) or its complaint (2)
-        return common.EXIT_USAGE if exit_.code else common.EXIT_OK
-    return common.run(_bench, options)
-
-
-def build() -> argparse.ArgumentParser:
-    """The parser of the command."""
-    parser = argparse.ArgumentParser(
-        prog="durable-streams bench",
-        description=_DESCRIPTION,
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    parser.add_argument("path", metavar="PATH", nargs="?", default="", help="its streams are below it (default: none)")
-    parser.add_argument(
-        "--phase", metavar="PHASE", choices=tuple(PHASES), action="append", help="only this one; may be given again"
-    )
-    parser.add_argument(
-        "--seconds", metavar="N", type=arguments.count, default=5, help="how long each phase lasts (default 5)"
-    )
-    parser.add_argument(
-        "--count", metavar="N", type=arguments.count, default=10_000_000, help="records of a phase (default 10000000)"
-    )
-    parser.add_argument(
-        "--size", metavar="BYTES", type=arguments.up_to(MAX_RECORD_BYTES), default=100, help="of a record (default 100)"
-    )
-    parser.add_argument(
-        "--concurrency",
-        metavar="N",
-        type=arguments.up_to(MOST_AT_A_TIME),
-        default=32,
-        help="plain appends at a time (default 32)",
-    )
-    common.add_common(parser)
-    parser.add_argument("-o", "--output", choices=("table", "json"), default="table", help="(default table)")
-    return parser
+# --- Measurement
 
 
 async def _bench(client: Client, options: argparse.Namespace) -> int:
@@ -218,7 +197,7 @@ class _Streams:
         # Kept first: a create that is interrupted may have happened.
         made = self._made[name] = self._client.stream(f"{self._prefix}/{name}", content_type="application/octet-stream")
         try:
-            await made.create(ttl_s=KEPT_S)
+            await made.create(ttl_s=STREAM_TTL_S)
         except errors.DurableStreamError as error:
             if not error.maybe_applied:
                 del self._made[name]
@@ -231,7 +210,7 @@ class _Streams:
 
     async def _delete(self, stream: Stream) -> bool:
         try:
-            await stream.delete(timeout_s=DELETE_S)
+            await stream.delete(timeout_s=DELETE_TIMEOUT_S)
         except errors.StreamNotFoundError:
             pass  # What was to make it failed.
         except errors.DurableStreamError as error:
@@ -350,7 +329,7 @@ class _Phase:
         while True:
             lasted = (self._now() - self._begun_s) / self._options.seconds
             progress.show(max(lasted, self._records / self._most), self._so_far())
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
 
     def _so_far(self) -> str:
         return f"{self._phase}: {self._records:,} records"

@@ -1,11 +1,4 @@
-"""What commands that ask a cluster have in common: where it is, how long to wait, and what becomes of failures.
-
-The options that say who asks a cluster, and who is believed to answer.
-
-What comes on standard input, or in a file, in blocks: read by a thread that holds nobody up.
-
-A thread of the event loop's own would be waited for at the end: an interrupt while nothing comes would do nothing.
-"""
+"""Code shared by the client commands: connection options, credentials, exit codes and input."""
 
 import argparse
 import asyncio
@@ -14,52 +7,121 @@ import os
 import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from durable_streams_client import errors, tokens
-from durable_streams_client.cli import argtypes as arguments
-from durable_streams_client.cli.argtypes import AUTH_FILE_ENV, CA_ENV, TOKEN_ENV, is_here
+from durable_streams_client._internal.parsing import split_address
+from durable_streams_client.cli import argtypes
 from durable_streams_client.cli.output import printable
+from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
 from durable_streams_client.transport.base import DEFAULT_TARGET
 from durable_streams_client.transport.tls import Tls
 
-SYSTEM = "system"
+TARGET_ENV = "DURABLE_STREAMS_TARGET"
+TOKEN_ENV = "DURABLE_STREAMS_TOKEN"  # noqa: S105  # the name of a variable, not a secret
+CA_ENV = "DURABLE_STREAMS_CA"
+AUTH_FILE_ENV = "DURABLE_STREAMS_AUTH_FILE"
+SYSTEM_CA = "system"
+
+EXIT_OK, EXIT_FAILED, EXIT_USAGE, EXIT_MISSING, EXIT_UNKNOWN, EXIT_INTERRUPTED = 0, 1, 2, 3, 4, 130
+EXIT_CODES = (
+    "exit codes: 0 done, 1 refused or unreachable, 2 bad usage, 3 no such stream, 4 outcome unknown, 130 interrupted"
+)
+
+PROBE_TIMEOUT_S = 3.0
+BLOCK_BYTES = 256 * 1024
+READ_AHEAD_BLOCKS = 4
+
+ClientCommand = Callable[[Client, argparse.Namespace], Awaitable[int]]
 
 
-def add_identity(parser: argparse.ArgumentParser) -> None:
-    """The options that say who asks, and who is believed to answer."""
+# --- Options
+
+
+def add_output_option(parser: argparse.ArgumentParser) -> None:
+    """Add ``--output``."""
+    parser.add_argument(
+        "-o", "--output", choices=("table", "json"), default="table", help="output format (default table)"
+    )
+
+
+def add_connection_options(
+    parser: argparse.ArgumentParser, *, grpc_only: bool = False, timeout_s: float = 30.0
+) -> None:
+    """Add the target, credential and timeout options. Complete them after parsing with :func:`resolve_connection`."""
+    parse_target = argtypes.targets if grpc_only else argtypes.cluster
+    parser.set_defaults(parse_target=parse_target)
+    parser.add_argument(
+        "--target",
+        metavar="HOST:GRPC,..." if grpc_only else "HOST:GRPC,...|URL",
+        type=parse_target,
+        help=f"the cluster's address (default {TARGET_ENV}, else {DEFAULT_TARGET})",
+    )
     parser.add_argument(
         "--token",
-        help=f"who you are, if the server asks for that (default {TOKEN_ENV}; for a node on this machine also what the "
-        f"key in {AUTH_FILE_ENV} signs)",
+        help=f"bearer token (default {TOKEN_ENV}; for a local node, else one signed with the key in {AUTH_FILE_ENV})",
     )
     parser.add_argument(
         "--ca",
         metavar="FILE",
-        help=f"speak TLS, with servers that it vouches for (default {CA_ENV}); {SYSTEM}: whom this machine trusts",
+        help=f"use TLS and trust this CA (default {CA_ENV}); '{SYSTEM_CA}' uses the system's trust store",
     )
-    parser.add_argument("--cert", metavar="FILE", help="what to show, to servers that ask for a certificate")
-    parser.add_argument("--key", metavar="FILE", help="the key of --cert")
+    parser.add_argument("--cert", metavar="FILE", help="client certificate, for mutual TLS")
+    parser.add_argument("--key", metavar="FILE", help="private key of --cert")
+    parser.add_argument(
+        "--timeout",
+        metavar="TIME",
+        type=argtypes.seconds,
+        default=timeout_s,
+        help=f"how long to retry a failing request (default {timeout_s:g}s)",
+    )
 
 
-def take_identity(options: argparse.Namespace, environ: Mapping[str, str]) -> None:
-    """What was not given on the command line, but for ``target``; and make ``options.tls`` of it. Raises ValueError."""
+def resolve_connection(
+    parser: argparse.ArgumentParser, options: argparse.Namespace, environ: Mapping[str, str]
+) -> None:
+    """Fill in missing connection options from the environment, and set ``options.tls``. Exits on a usage error."""
+    try:
+        options.target = options.target or options.parse_target(environ.get(TARGET_ENV) or DEFAULT_TARGET)
+        resolve_credentials(options, environ)
+    except argparse.ArgumentTypeError as error:
+        parser.error(f"environment {TARGET_ENV}: {error}")
+    except ValueError as error:
+        parser.error(str(error))
+
+
+def resolve_credentials(options: argparse.Namespace, environ: Mapping[str, str]) -> None:
+    """Set ``options.token`` and ``options.tls`` from the flags and the environment. Raises ValueError."""
     options.token = options.token or environ.get(TOKEN_ENV) or None
-    if options.token is None and all(map(is_here, options.target)):
-        options.token = _own_token(environ.get(AUTH_FILE_ENV))
+    if options.token is None and all(map(_is_loopback, options.target)):
+        options.token = _operator_token(environ.get(AUTH_FILE_ENV))
     ca = options.ca or environ.get(CA_ENV) or None
     options.tls = None
     if ca is not None or options.cert is not None or options.key is not None:
-        options.tls = Tls(None if ca == SYSTEM else ca, options.cert, options.key)
+        options.tls = Tls(None if ca == SYSTEM_CA else ca, options.cert, options.key)
 
 
-def _own_token(auth_file: str | None) -> Callable[[], str] | None:
-    """Of whoever may read the cluster's auth-file, as in a node's container: they may do everything anyway.
+def _is_loopback(target: str) -> bool:
+    host = urlsplit(target if "://" in target else f"//{target}").hostname or ""
+    try:
+        return host == "localhost" or ip_address(host).is_loopback
+    except ValueError:
+        return False
 
-    It is for the node beside that file. Sent to whatever ``--target`` names, it would let others do everything, too.
 
-    Raises ValueError: there is no such file.
+def _operator_token(auth_file: str | None) -> Callable[[], str] | None:
+    """Return a source of all-powerful tokens, signed with the key in the cluster's auth file.
+
+    A user who can read that file, for example in a node's container, has full access anyway. The caller must send the
+    token only to a loopback target: any other host could use it against the cluster.
+
+    Raises:
+        ValueError: The file cannot be read.
+
     """
     if not auth_file:
         return None
@@ -68,66 +130,40 @@ def _own_token(auth_file: str | None) -> Callable[[], str] | None:
     except OSError as error:
         raise ValueError(f"environment {AUTH_FILE_ENV}: {auth_file}: {error.strerror}") from None
     except ValueError:
-        return None  # Tokens of that cluster are made elsewhere.
+        return None  # The file has no signing key: an external issuer makes this cluster's tokens.
     return lambda: tokens.mint(key, allow=["all:*", "admin", "proxy"], subject="operator")
 
 
-EXIT_OK, EXIT_FAILED, EXIT_USAGE, EXIT_MISSING, EXIT_UNKNOWN, EXIT_INTERRUPTED = 0, 1, 2, 3, 4, 130
-EXIT_CODES = (
-    "exit codes: 0 done, 1 refused or nobody answers, 2 bad usage, 3 no such stream, 4 nobody knows whether it was "
-    "done, 130 interrupted"
-)
-PROBE_S = 3.0
-
-Command = Callable[[Client, argparse.Namespace], Awaitable[int]]
+# --- Running a command
 
 
-def add_common(parser: argparse.ArgumentParser) -> None:
-    """The options of every such command."""
-    parser.add_argument(
-        "--target",
-        metavar="HOST:GRPC,...|URL",
-        type=arguments.cluster,
-        help=f"the cluster (default {arguments.TARGET_ENV}, else {DEFAULT_TARGET})",
-    )
-    add_identity(parser)
-    parser.add_argument(
-        "--timeout",
-        metavar="TIME",
-        type=arguments.seconds,
-        default=30.0,
-        help="how long to go on trying what fails (default 30s)",
-    )
+def define_client_command(parser: CommandParser, command: ClientCommand, description: str, epilog: str) -> None:
+    """Make ``parser`` run ``command`` with a connected client. Call this after adding the command's own options."""
+    parser.define(partial(_handle, command), description, f"{epilog}\n\n{EXIT_CODES}")
+    add_connection_options(parser)
 
 
-def take_environment(parser: argparse.ArgumentParser, options: argparse.Namespace, environ: Mapping[str, str]) -> None:
-    """What was not given on the command line."""
-    if options.target is None:
-        try:
-            options.target = arguments.cluster(environ.get(arguments.TARGET_ENV) or DEFAULT_TARGET)
-        except argparse.ArgumentTypeError as error:
-            parser.error(f"environment {arguments.TARGET_ENV}: {error}")
-    try:
-        take_identity(options, environ)
-    except ValueError as error:
-        parser.error(str(error))
+def _handle(command: ClientCommand, parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
+    options = parser.parse_intermixed_args(argv)
+    resolve_connection(parser, options, environ)
+    return run(command, options)
 
 
-def run(command: Command, options: argparse.Namespace) -> int:
-    """Run it against the cluster that the options name, and say what went wrong; the exit code."""
-    # gRPC's C core writes lines of its own among ours; to be said before its first channel.
+def run(command: ClientCommand, options: argparse.Namespace) -> int:
+    """Run ``command`` against the cluster that the options name. Report any failure and return the exit code."""
+    # Silence gRPC's C core, which logs to standard error. This must be set before the first channel opens.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     try:
         return asyncio.run(_run(command, options))
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
     except BrokenPipeError:
-        # Whoever read has what it wanted; Python must not find the same out at exit.
+        # The reader has closed the pipe. Redirect the output, or Python's final flush fails too.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_OK
     except errors.DurableStreamError as error:
         about = f"{path}: " if (path := getattr(options, "path", "")) else ""
-        return failed(f"{about}{error}", code_of(error))
+        return failed(f"{about}{error}", _exit_code(error))
     except OSError as error:
         return failed(f"{error.filename or ''}{': ' if error.filename else ''}{error.strerror or error}", EXIT_FAILED)
     except ValueError as error:
@@ -137,32 +173,31 @@ def run(command: Command, options: argparse.Namespace) -> int:
 
 
 def failed(text: str, code: int) -> int:
-    """Say what went wrong; the exit code."""
+    """Print an error message and return ``code``."""
     sys.stderr.write(f"durable-streams: error: {printable(text)}\n")
     return code
 
 
-def code_of(error: errors.DurableStreamError) -> int:
-    """What a failure is to a shell."""
+def _exit_code(error: errors.DurableStreamError) -> int:
+    """Return the exit code for an SDK error."""
     if isinstance(error, errors.StreamNotFoundError | errors.SubscriptionNotFoundError):
         return EXIT_MISSING
     return EXIT_UNKNOWN if error.maybe_applied else EXIT_FAILED
 
 
-async def _run(command: Command, options: argparse.Namespace) -> int:
+async def _run(command: ClientCommand, options: argparse.Namespace) -> int:
     async with Client(options.target, token=options.token, tls=options.tls, timeout_s=options.timeout) as client:
         if not options.target[0].startswith("http"):
-            await _somebody_listens(options.target)
+            await _check_reachable(options.target)
         return await command(client, options)
 
 
-async def _somebody_listens(targets: list[str]) -> None:
-    """Find out at once that nobody is there at all: a client would go on trying."""
+async def _check_reachable(targets: list[str]) -> None:
+    """Fail at once if no target accepts connections. The client would retry until its timeout."""
     for target in targets:
-        host, _, port = target.rpartition(":")
         with contextlib.suppress(OSError, TimeoutError):
-            async with asyncio.timeout(PROBE_S):
-                _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
+                _, writer = await asyncio.open_connection(*split_address(target))
             writer.close()
             return
     where = targets[0] if len(targets) == 1 else f"any of {', '.join(targets)}"
@@ -172,21 +207,23 @@ async def _somebody_listens(targets: list[str]) -> None:
     )
 
 
-BLOCK_BYTES = 256 * 1024
-AHEAD = 4
-"""Blocks that are read before they are asked for."""
+# --- Input
 
 
 async def blocks(descriptor: int) -> AsyncIterator[bytes]:
-    """Until there are no more. Raises OSError."""
+    """Yield blocks from a file descriptor until end of file. Raises OSError.
+
+    A daemon thread does the reading. The event loop joins its own executor threads at exit, so with one of those,
+    Ctrl-C would hang while no input arrives.
+    """
     loop = asyncio.get_running_loop()
     queue: asyncio.Queue[bytes | OSError] = asyncio.Queue()
-    room = threading.Semaphore(AHEAD)
+    slots = threading.Semaphore(READ_AHEAD_BLOCKS)
 
     def read() -> None:
         found: bytes | OSError = b"?"
         while found and not isinstance(found, OSError):
-            room.acquire()
+            slots.acquire()
             try:
                 found = os.read(descriptor, BLOCK_BYTES)
             except OSError as error:
@@ -194,12 +231,12 @@ async def blocks(descriptor: int) -> AsyncIterator[bytes]:
             try:
                 loop.call_soon_threadsafe(queue.put_nowait, found)
             except RuntimeError:
-                return  # The loop is closed: nobody asks any more.
+                return  # The event loop is closed.
 
     threading.Thread(target=read, name="input", daemon=True).start()
     while True:
         block = await queue.get()
-        room.release()
+        slots.release()
         if isinstance(block, OSError):
             raise block
         if not block:

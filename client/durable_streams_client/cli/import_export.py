@@ -1,11 +1,4 @@
-"""Streams as files: which bytes stand for which records. Pure.
-
-``raw``: the data and nothing else; of a JSON stream, a message a line. ``jsonl``: a JSON value a line; of a JSON stream
-its messages; of others an append each, as a string, or as ``{"base64": ...}`` where it is no text. ``delimited``: of
-each record its length, in four bytes with the highest first, and the record.
-
-``durable-streams export`` and ``import``: streams as files.
-"""
+"""``durable-streams export`` and ``import``, and their file formats (see ``_FORMAT_HELP``)."""
 
 import argparse
 import asyncio
@@ -15,14 +8,15 @@ import contextlib
 import json
 import struct
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
 from durable_streams_client._internal.encoding import messages_of
 from durable_streams_client.cli import common
 from durable_streams_client.cli.common import blocks
 from durable_streams_client.cli.output import Progress
-from durable_streams_client.cli.streams import add_type_options, type_of
+from durable_streams_client.cli.parser import CommandParser
+from durable_streams_client.cli.streams import add_path_argument, add_type_options, type_of
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamNotFoundError
 from durable_streams_client.types import START, Page, is_json
@@ -32,9 +26,59 @@ MAX_RECORD_BYTES = 64 * 1024 * 1024
 """No append is larger."""
 _LENGTH = struct.Struct(">I")
 
+_FORMAT_HELP = """\
+formats:
+  raw        the data only; for a JSON stream, one message per line
+  jsonl      one JSON value per line: each message of a JSON stream, or each append as a string or {"base64": ...}
+  delimited  each message or append, preceded by its length as a 4-byte big-endian integer
+"""
+_EXPORT = "Write the contents of a stream to FILE or standard output. An interrupted export leaves FILE.part."
+_EXPORT_EXAMPLES = """\
+examples:
+  durable-streams export chat/1 -f chat.jsonl
+  durable-streams export numbers | gzip > numbers.gz"""
+_IMPORT = """\
+Append the records in FILE or standard input to a stream. If a content type is given, a missing stream is created.
+Each record is stored exactly once, in order. Records are batched into larger appends.
+"""
+_IMPORT_EXAMPLES = """\
+examples:
+  durable-streams import chat/2 chat.jsonl --json
+  durable-streams export chat/1 | durable-streams import chat/1 --json --target other:4438"""
+
+
+def register(root: CommandParser) -> None:
+    """Add the ``export`` and ``import`` commands."""
+    root.add_command("export", "write a stream to a file", _configure_export)
+    root.add_command("import", "append the records in a file to a stream", _configure_import)
+
+
+def _configure_export(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    parser.add_argument("-f", "--file", metavar="FILE", type=Path, help="output file (default: standard output)")
+    parser.add_argument("--offset", metavar="OFFSET", default=START, help="where to start (default -1, the beginning)")
+    _add_format_option(parser)
+    common.define_client_command(parser, _export, _EXPORT, f"{_FORMAT_HELP}\n{_EXPORT_EXAMPLES}")
+
+
+def _configure_import(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    parser.add_argument("file", metavar="FILE", nargs="?", type=Path, help="input file (default: standard input)")
+    add_type_options(parser)
+    parser.add_argument("--close", action="store_true", help="close the stream afterwards")
+    _add_format_option(parser)
+    common.define_client_command(parser, _import, _IMPORT, f"{_FORMAT_HELP}\n{_IMPORT_EXAMPLES}")
+
+
+def _add_format_option(parser: CommandParser) -> None:
+    parser.add_argument("--format", choices=FORMATS, help="file format (default: jsonl for a JSON stream, else raw)")
+
+
+# --- File formats
+
 
 def default_format(*, json_stream: bool) -> str:
-    """What a file holds when nobody says."""
+    """Return the format to use when ``--format`` is not given."""
     return "jsonl" if json_stream else "raw"
 
 
@@ -138,66 +182,7 @@ class Importer:
             )
 
 
-_FORMAT_HELP = """\
-formats:
-  raw        the data and nothing else; of a JSON stream, a message a line
-  jsonl      a JSON value a line: the messages of a JSON stream; else each append as a string, or {"base64": ...}
-  delimited  of each message or append its length in four bytes, the highest first, and then itself
-"""
-_EXPORT = """\
-Write what a stream holds into FILE, or to standard output. An interrupted export leaves FILE.part.
-
-examples:
-  durable-streams export chat/1 -f chat.jsonl
-  durable-streams export numbers | gzip > numbers.gz
-"""
-_IMPORT = """\
-Append what FILE holds, or what comes on standard input, to a stream, which is made if it is not there and its type is
-given. Each record is stored exactly once, in order. Records are gathered into larger appends.
-
-examples:
-  durable-streams import chat/2 chat.jsonl --json
-  durable-streams export chat/1 | durable-streams import chat/1 --json --target other:4438
-"""
-
-
-def run(command: str, argv: Sequence[str], environ: Mapping[str, str]) -> int:
-    """Run ``export`` or ``import`` and return the exit code; ``argv`` is what comes after it."""
-    parser = build(command)
-    try:
-        options = parser.parse_intermixed_args(list(argv))
-        common.take_environment(parser, options, environ)
-    except SystemExit as exit_:  # argparse has printed help (0) or its complaint (2)
-        return common.EXIT_USAGE if exit_.code else common.EXIT_OK
-    return common.run(_export if command == "export" else _import, options)
-
-
-def build(command: str) -> argparse.ArgumentParser:
-    """The parser of one command."""
-    long, _, examples = (_EXPORT if command == "export" else _IMPORT).partition("\nexamples:")
-    parser = argparse.ArgumentParser(
-        prog=f"durable-streams {command}",
-        description=long,
-        epilog=f"{_FORMAT_HELP}\nexamples:{examples}\n{common.EXIT_CODES}",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    parser.add_argument("path", metavar="PATH", help="of the stream")
-    if command == "export":
-        parser.add_argument(
-            "-f", "--file", metavar="FILE", type=Path, help="what is written (default: standard output)"
-        )
-        parser.add_argument("--offset", metavar="OFFSET", default=START, help="where to begin (default -1, the start)")
-    else:
-        parser.add_argument("file", metavar="FILE", nargs="?", type=Path, help="what is read (default: standard input)")
-        add_type_options(parser)
-        parser.add_argument("--close", action="store_true", help="close the stream afterwards")
-    parser.add_argument("--format", choices=FORMATS, help="(default: jsonl for a JSON stream, else raw)")
-    common.add_common(parser)
-    return parser
-
-
-# -------------------------------------------------------------------------------------------------------------- export
+# --- Export
 
 
 async def _export(client: Client, options: argparse.Namespace) -> int:
@@ -228,7 +213,7 @@ def _output(file: Path | None) -> Iterator[Callable[[bytes], object]]:
     part.replace(file)
 
 
-# -------------------------------------------------------------------------------------------------------------- import
+# --- Import
 
 
 async def _import(client: Client, options: argparse.Namespace) -> int:

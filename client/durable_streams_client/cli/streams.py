@@ -1,180 +1,170 @@
-"""``durable-streams create|append|read|tail|head|close|delete|fork|list``: streams from a shell."""
+"""Stream commands: create, append, read, tail, head, close, delete, fork, list."""
 
 import argparse
 import asyncio
 import base64
 import json
 import sys
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator
 
 from durable_streams_client._internal.encoding import dumped, messages_of
-from durable_streams_client.cli import argtypes as arguments
-from durable_streams_client.cli import common
+from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.common import blocks
 from durable_streams_client.cli.output import printable
+from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import NOW, START, AppendResult, Page, is_json
 
 JSON, TEXT = "application/json", "text/plain"
 
-_DESCRIPTIONS: Mapping[str, tuple[str, str]] = {
-    "create": (
-        "Make a stream, or confirm that it is there as asked. What is written to a stream of application/json (--json) "
-        "is messages; to others, bytes.",
-        "durable-streams create chat/1 --json --ttl 1h",
-    ),
-    "append": (
-        "Append DATA, words joined by blanks, or what comes on standard input. In DATA \\n, \\r, \\t and \\\\ stand "
-        "for what they do elsewhere. Prints where it ends.",
-        "durable-streams append notes 'first line\\n'\n  durable-streams append chat/1 --json '{\"say\": \"hi\"}'\n"
-        "  seq 100000 | durable-streams append numbers --lines --create",
-    ),
-    "read": (
-        "Print what is there, and with --live what comes, too. Messages are printed one a line.",
-        "durable-streams read notes\n  durable-streams read chat/1 --live | jq .say",
-    ),
-    "tail": (
-        "Print what is appended from now on, until the stream is closed; whatever node dies, nothing is left out. "
-        "Messages are printed one a line.",
-        "durable-streams tail chat/1 | jq .say\n  durable-streams tail notes --offset -1",
-    ),
-    "head": (
-        "Show what is known of a stream besides its data.",
-        "durable-streams head chat/1",
-    ),
-    "close": (
-        "Let a stream take no more appends, for ever.",
-        "durable-streams close chat/1",
-    ),
-    "delete": (
-        "Delete a stream. Its data stays as long as forks need it.",
-        "durable-streams delete chat/1",
-    ),
-    "fork": (
-        "Make the stream FORK, which has what PATH has up to --offset, and goes its own way from there.",
-        "durable-streams fork chat/1 chat/1-retry --offset 0000000000000001_0000000000000042",
-    ),
-    "list": ("List streams by path.", "durable-streams list chat/"),
-}
-"""What each does, and examples."""
-NAMES: Sequence[str] = tuple(_DESCRIPTIONS)
+
+def register(root: CommandParser) -> None:
+    """Add the stream commands."""
+    root.add_command("create", "create a stream", _configure_create)
+    root.add_command("append", "append to a stream", _configure_append)
+    root.add_command("write", "same as append", _configure_append)
+    root.add_command("read", "print the contents of a stream", _configure_read)
+    root.add_command("tail", "print new appends as they arrive", _configure_tail)
+    root.add_command("head", "show the metadata of a stream", _configure_head)
+    root.add_command("close", "close a stream to further appends", _configure_close)
+    root.add_command("delete", "delete a stream", _configure_delete)
+    root.add_command("fork", "fork a stream", _configure_fork)
+    root.add_command("list", "list streams", _configure_list)
 
 
-def run(command: str, argv: Sequence[str], environ: Mapping[str, str]) -> int:
-    """Run one of ``_DESCRIPTIONS`` and return the exit code; ``argv`` is what comes after it."""
-    name = "append" if command == "write" else command
-    parser = build(name, command)
-    try:
-        options = parser.parse_intermixed_args(list(argv))
-        common.take_environment(parser, options, environ)
-    except SystemExit as exit_:  # argparse has printed help (0) or its complaint (2)
-        return common.EXIT_USAGE if exit_.code else common.EXIT_OK
-    return common.run(_RUN[name], options)
+# --- Options
 
 
-def build(name: str, shown: str = "") -> argparse.ArgumentParser:
-    """The parser of one command; ``shown``: what it was called by."""
-    long, examples = _DESCRIPTIONS[name]
-    parser = argparse.ArgumentParser(
-        prog=f"durable-streams {shown or name}",
-        description=long,
-        epilog=f"examples:\n  {examples}\n\n{common.EXIT_CODES}",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    if name == "list":
-        parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="only paths that begin with it")
-        parser.add_argument("--after", metavar="PATH", default="", help="only those behind it")
-        parser.add_argument("--limit", metavar="N", type=arguments.count, default=1000, help="(default 1000)")
-    else:
-        parser.add_argument("path", metavar="PATH", help="of the stream: what stands behind /v1/stream/ in its URL")
-    _OPTIONS[name](parser)
-    common.add_common(parser)
-    if name in ("create", "append", "head", "close", "fork", "list", "read", "tail"):
-        parser.add_argument("-o", "--output", choices=("table", "json"), default="table", help="(default table)")
-    return parser
-
-
-# ------------------------------------------------------------------------------------------------------------- options
+def add_path_argument(parser: argparse.ArgumentParser) -> None:
+    """Add the stream's path."""
+    parser.add_argument("path", metavar="PATH", help="the stream's path: the part of its URL after /v1/stream/")
 
 
 def add_type_options(parser: argparse.ArgumentParser, *, batch: bool = False) -> None:
-    """Of which type the stream is."""
+    """Add the options that select the stream's content type."""
     kinds = parser.add_mutually_exclusive_group()
-    kinds.add_argument("--content-type", metavar="TYPE", help="of the stream, as text/plain")
-    kinds.add_argument("--json", action="store_true", help=f"the type is {JSON}; DATA is one message")
+    kinds.add_argument("--content-type", metavar="TYPE", help="the stream's content type, such as text/plain")
+    kinds.add_argument("--json", action="store_true", help=f"use {JSON}; DATA is one message")
     if batch:
-        kinds.add_argument("--batch-json", action="store_true", help="the same; DATA is an array of messages")
+        kinds.add_argument("--batch-json", action="store_true", help=f"use {JSON}; DATA is an array of messages")
 
 
-def _lifetime_options(parser: argparse.ArgumentParser) -> None:
-    ends = parser.add_mutually_exclusive_group()
-    ends.add_argument("--ttl", metavar="TIME", type=arguments.whole_seconds, help="it ends so long after its last use")
-    ends.add_argument("--expires-at", metavar="TIME", type=arguments.unix_ms, help="it ends then: 2030-01-01T00:00:00Z")
+def _add_expiry_options(parser: argparse.ArgumentParser) -> None:
+    expiry = parser.add_mutually_exclusive_group()
+    expiry.add_argument("--ttl", metavar="TIME", type=argtypes.whole_seconds, help="expire after this much idle time")
+    expiry.add_argument(
+        "--expires-at", metavar="TIME", type=argtypes.unix_ms, help="expire at this time, such as 2030-01-01T00:00:00Z"
+    )
 
 
-def _create_options(parser: argparse.ArgumentParser) -> None:
+def _add_offset_option(parser: argparse.ArgumentParser, default: str) -> None:
+    text = f"where to start: -1 (the beginning), now, or an offset printed earlier (default {default})"
+    parser.add_argument("--offset", metavar="OFFSET", default=default, help=text)
+
+
+def _define(
+    parser: CommandParser, command: common.ClientCommand, description: str, *examples: str, output: bool = True
+) -> None:
+    common.define_client_command(parser, command, description, "\n  ".join(["examples:", *examples]))
+    if output:
+        common.add_output_option(parser)
+
+
+def _configure_create(parser: CommandParser) -> None:
+    add_path_argument(parser)
     add_type_options(parser)
-    _lifetime_options(parser)
-    parser.add_argument("--closed", action="store_true", help="it takes no appends")
+    _add_expiry_options(parser)
+    parser.add_argument("--closed", action="store_true", help="create the stream closed")
+    description = (
+        "Create a stream, or confirm that it exists with the same settings.\n"
+        "A JSON stream (--json) holds messages; any other stream holds bytes."
+    )
+    _define(parser, _create, description, "durable-streams create chat/1 --json --ttl 1h")
 
 
-def _append_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("data", metavar="DATA", nargs="*", help="what to append (default: standard input)")
+def _configure_append(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    parser.add_argument("data", metavar="DATA", nargs="*", help="the data to append (default: standard input)")
     add_type_options(parser, batch=True)
-    parser.add_argument(
-        "--lines", action="store_true", help="each line of the input is one record, stored exactly once"
-    )
-    parser.add_argument("--create", action="store_true", help="make the stream if it is not there")
-    parser.add_argument("--close", action="store_true", help="it is the last append")
-    parser.add_argument("--seq", metavar="TEXT", help="must grow from append to append (Stream-Seq)")
-    parser.add_argument("--if-match", metavar="OFFSET", help="only if the stream ends there")
-
-
-def _read_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--offset", metavar="OFFSET", default=START, help="where to begin: -1 (the start), now, or one that was printed"
-    )
-    parser.add_argument("--live", action="store_true", help="then print what comes, until the stream is closed")
-
-
-def _tail_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--offset",
-        metavar="OFFSET",
-        default=NOW,
-        help="where to begin: -1 (the start), now (default), or one that was printed",
+    parser.add_argument("--lines", action="store_true", help="append each input line as one record, exactly once")
+    parser.add_argument("--create", action="store_true", help="create the stream if it does not exist")
+    parser.add_argument("--close", action="store_true", help="close the stream with this append")
+    parser.add_argument("--seq", metavar="TEXT", help="writer sequence (Stream-Seq); must increase with each append")
+    parser.add_argument("--if-match", metavar="OFFSET", help="append only if this is the stream's tail offset")
+    _define(
+        parser,
+        _append,
+        "Append DATA (joined by spaces) or standard input, and print the new tail offset.\n"
+        "The escapes \\n, \\r, \\t and \\\\ are recognized in DATA.",
+        "durable-streams append notes 'first line\\n'",
+        'durable-streams append chat/1 --json \'{"say": "hi"}\'',
+        "seq 100000 | durable-streams append numbers --lines --create",
     )
 
 
-def _fork_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("fork", metavar="FORK", help="path of the fork")
-    parser.add_argument("--offset", metavar="OFFSET", help="where it parts from the other (default: at its end)")
-    parser.add_argument(
-        "--sub-offset", metavar="N", type=arguments.count, default=0, help="so many messages, or bytes, behind"
+def _configure_read(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    _add_offset_option(parser, START)
+    parser.add_argument("--live", action="store_true", help="keep printing new appends until the stream is closed")
+    description = "Print the contents of a stream. JSON messages are printed one per line."
+    _define(parser, _read, description, "durable-streams read notes", "durable-streams read chat/1 --live | jq .say")
+
+
+def _configure_tail(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    _add_offset_option(parser, NOW)
+    description = (
+        "Print new appends until the stream is closed. Nothing is skipped if a node fails.\n"
+        "JSON messages are printed one per line."
     )
-    _lifetime_options(parser)
+    _define(
+        parser, _tail, description, "durable-streams tail chat/1 | jq .say", "durable-streams tail notes --offset -1"
+    )
 
 
-def _no_options(parser: argparse.ArgumentParser) -> None:
-    del parser
+def _configure_head(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    _define(parser, _head, "Show the metadata of a stream.", "durable-streams head chat/1")
 
 
-_OPTIONS = {
-    "create": _create_options,
-    "append": _append_options,
-    "read": _read_options,
-    "tail": _tail_options,
-    "head": _no_options,
-    "close": _no_options,
-    "delete": _no_options,
-    "fork": _fork_options,
-    "list": _no_options,
-}
+def _configure_close(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    _define(parser, _close, "Close a stream permanently to further appends.", "durable-streams close chat/1")
 
 
-# ------------------------------------------------------------------------------------------------------------ commands
+def _configure_delete(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    description = "Delete a stream. Its data is kept for as long as a fork needs it."
+    _define(parser, _delete, description, "durable-streams delete chat/1", output=False)
+
+
+def _configure_fork(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    parser.add_argument("fork", metavar="FORK", help="the path of the new stream")
+    parser.add_argument("--offset", metavar="OFFSET", help="the fork point (default: the tail of PATH)")
+    parser.add_argument(
+        "--sub-offset", metavar="N", type=argtypes.count, default=0, help="include N more messages or bytes"
+    )
+    _add_expiry_options(parser)
+    _define(
+        parser,
+        _fork,
+        "Create the stream FORK, which shares the contents of PATH up to --offset and is independent after that.",
+        "durable-streams fork chat/1 chat/1-retry --offset 0000000000000001_0000000000000042",
+    )
+
+
+def _configure_list(parser: CommandParser) -> None:
+    parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="list only paths with this prefix")
+    parser.add_argument("--after", metavar="PATH", default="", help="list only paths that sort after this one")
+    parser.add_argument(
+        "--limit", metavar="N", type=argtypes.count, default=1000, help="list at most N streams (default 1000)"
+    )
+    _define(parser, _list, "List streams in path order.", "durable-streams list chat/")
+
+
+# --- Commands
 
 
 async def _create(client: Client, options: argparse.Namespace) -> int:
@@ -303,20 +293,7 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
     return common.EXIT_OK
 
 
-_RUN: Mapping[str, common.Command] = {
-    "create": _create,
-    "append": _append,
-    "read": _read,
-    "tail": _tail,
-    "head": _head,
-    "close": _close,
-    "delete": _delete,
-    "fork": _fork,
-    "list": _list,
-}
-
-
-# ---------------------------------------------------------------------------------------------------- input and output
+# --- Input and output
 
 
 def type_of(options: argparse.Namespace) -> str | None:
@@ -326,7 +303,7 @@ def type_of(options: argparse.Namespace) -> str | None:
 
 async def _data(options: argparse.Namespace) -> bytes:
     if options.data:
-        return arguments.unescaped(" ".join(options.data)).encode()
+        return argtypes.unescaped(" ".join(options.data)).encode()
     if options.close and sys.stdin.isatty():
         return b""
     return b"".join([block async for block in blocks(sys.stdin.buffer.fileno())])

@@ -1,4 +1,4 @@
-"""``durable-streams sub``: subscriptions, and work on them, from a shell."""
+"""``durable-streams sub``: manage subscriptions and run workers."""
 
 import argparse
 import asyncio
@@ -7,23 +7,25 @@ import json
 import os
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 
 from durable_streams_client._internal.encoding import messages_of
-from durable_streams_client.cli import argtypes as arguments
-from durable_streams_client.cli import common
+from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.output import printable, table
+from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
 from durable_streams_client.subscriptions.subscription import SubscriptionInfo
 from durable_streams_client.subscriptions.worker import Work
 
+_DESCRIPTION = """\
+Manage subscriptions. A subscription tracks the processed offset of many streams. When there is new data, it wakes a
+webhook or one of any number of workers. Only one worker holds a subscription's lease at a time.
+"""
 _EPILOG = f"""\
-A subscription remembers, of many streams, how much is done, and wakes somebody when there is more: a webhook, or one of
-any number of workers, of whom one has its work at a time.
-
 examples:
-  durable-streams sub create agents 'chats/*'                    # of which workers claim the work
-  durable-streams sub work agents -- ./answer.sh                 # one of them; others stand by
+  durable-streams sub create agents 'chats/*'                    # workers claim its work
+  durable-streams sub work agents -- ./answer.sh                 # one worker; others stand by
   durable-streams sub create mails 'orders/**' --webhook https://example.com/hooks
   durable-streams sub list
   durable-streams sub show agents -o json
@@ -31,74 +33,62 @@ examples:
 {common.EXIT_CODES}
 """
 _WORK = """\
-Run COMMAND for each piece of work, with what is new on its standard input (messages: one a line), and in its
-environment DURABLE_STREAMS_PATH, DURABLE_STREAMS_SUBSCRIPTION and DURABLE_STREAMS_GENERATION. When it ends with 0, that
-is done. When it fails, so does this: the work is given back, and another worker is woken. Without COMMAND, what is new
-is printed.
+Run COMMAND for each work item, with the new data on its standard input (one JSON message per line) and with
+DURABLE_STREAMS_PATH, DURABLE_STREAMS_SUBSCRIPTION and DURABLE_STREAMS_GENERATION in its environment. Exit code 0
+acknowledges the item. If COMMAND fails, this worker releases the item for another worker and fails too. Without
+COMMAND, print the new data.
 """
 
 
-def run(argv: Sequence[str], environ: Mapping[str, str]) -> int:
-    """Run ``sub ...`` and return the exit code; ``argv`` is what comes after it."""
-    parser = build()
-    given, command = list(argv), list[str]()
-    if "--" in given:
-        at = given.index("--")
-        given, command = given[:at], given[at + 1 :]
-    try:
-        options = parser.parse_args(given)
-        common.take_environment(parser, options, environ)
-        if command and options.action != "work":
-            parser.error("-- COMMAND is for durable-streams sub work")
-    except SystemExit as exit_:  # argparse has printed help (0) or its complaint (2)
-        return common.EXIT_USAGE if exit_.code else common.EXIT_OK
-    options.command = command
-    return common.run(_ACTIONS[options.action], options)
+def register(root: CommandParser) -> None:
+    """Add the ``sub`` commands."""
+    root.add_command("sub", "manage subscriptions and run workers", _configure)
 
 
-def build() -> argparse.ArgumentParser:
-    """The parser of the command."""
-    parser = argparse.ArgumentParser(
-        prog="durable-streams sub",
-        description="Subscriptions: streams that wake workers.",
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
+def _configure(parser: CommandParser) -> None:
+    parser.define(None, _DESCRIPTION, _EPILOG)
 
-    def action(name: str, text: str, *, named: bool = True, shown: bool = True) -> argparse.ArgumentParser:
-        made = actions.add_parser(name, help=text, description=text, allow_abbrev=False)
-        if named:
-            made.add_argument(
-                "id", metavar="ID", nargs="?" if name == "work" else None, help="name of the subscription"
-            )
-        common.add_common(made)
-        if shown:
-            made.add_argument("-o", "--output", choices=("table", "json"), default="table", help="(default table)")
-        return made
+    def action(name: str, summary: str, command: common.ClientCommand) -> CommandParser:
+        child = parser.add_command(name, summary)
+        child.define(partial(_handle, command), _WORK if name == "work" else f"{summary.capitalize()}.")
+        if name != "list":
+            child.add_argument("id", metavar="ID", nargs="?" if name == "work" else None, help="the subscription's ID")
+        common.add_connection_options(child)
+        if name in ("create", "list", "show"):
+            common.add_output_option(child)
+        return child
 
-    create = action("create", "make a subscription, or confirm that it is there as asked")
-    create.add_argument("pattern", metavar="PATTERN", nargs="?", help="of paths: * is one part, ** any number of them")
-    create.add_argument("--stream", metavar="PATH", action="append", default=[], help="one more stream")
-    whom = create.add_mutually_exclusive_group()
-    whom.add_argument("--webhook", metavar="URL", help="who is told of work (default: workers claim it)")
-    whom.add_argument("--wake-stream", metavar="PATH", help="where workers hear of it (default wakes/ID)")
+    create = action("create", "create a subscription, or confirm that an identical one exists", _create)
+    create.add_argument("pattern", metavar="PATTERN", nargs="?", help="path glob: * is one segment, ** is any number")
+    create.add_argument("--stream", metavar="PATH", action="append", default=[], help="link this stream; repeatable")
+    delivery = create.add_mutually_exclusive_group()
+    delivery.add_argument("--webhook", metavar="URL", help="send wakes to this URL (default: workers claim them)")
+    delivery.add_argument("--wake-stream", metavar="PATH", help="stream that notifies workers (default wakes/ID)")
     create.add_argument(
-        "--lease", metavar="TIME", type=arguments.seconds, default=30.0, help="for how long a worker may say nothing"
+        "--lease", metavar="TIME", type=argtypes.seconds, default=30.0, help="a worker's lease duration (default 30s)"
     )
-    create.add_argument("--description", metavar="TEXT", help="for people")
-    action("list", "show all subscriptions", named=False)
-    action("show", "show one, and how much of its streams is done")
-    action("delete", "end one", shown=False)
-    for name, text in (("link", "have one take more streams"), ("unlink", "have one take these streams no more")):
-        action(name, text, shown=False).add_argument("paths", metavar="PATH", nargs="+", help="of a stream")
-    work = action("work", "do what there is to do", shown=False)
-    work.description = _WORK
+    create.add_argument("--description", metavar="TEXT", help="free-form description")
+    action("list", "list all subscriptions", _list)
+    action("show", "show a subscription and the processed offsets of its streams", _read)
+    action("delete", "delete a subscription", _delete)
+    link = action("link", "add streams to a subscription", _link)
+    unlink = action("unlink", "remove streams from a subscription", _unlink)
+    for child in (link, unlink):
+        child.add_argument("paths", metavar="PATH", nargs="+", help="a stream's path")
+    work = action("work", "run a worker", _work)
     work.usage = "durable-streams sub work [OPTIONS] ID [-- COMMAND ...]"
-    work.add_argument("--wake-stream", metavar="PATH", help="of all subscriptions that tell of work there, not of one")
-    work.add_argument("--idle", metavar="TIME", type=arguments.seconds, help="end when there was nothing for so long")
-    return parser
+    work.add_argument("--wake-stream", metavar="PATH", help="serve all subscriptions that use this wake stream")
+    work.add_argument("--idle", metavar="TIME", type=argtypes.seconds, help="exit after this long without work")
+
+
+def _handle(command: common.ClientCommand, parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
+    end = argv.index("--") if "--" in argv else len(argv)
+    options = parser.parse_args(argv[:end])
+    common.resolve_connection(parser, options, environ)
+    options.command = argv[end + 1 :]
+    if options.command and command is not _work:
+        parser.error("-- COMMAND is for durable-streams sub work")
+    return common.run(command, options)
 
 
 async def _create(client: Client, options: argparse.Namespace) -> int:
@@ -209,14 +199,3 @@ def _print(text: str) -> int:
     for each in text.split("\n"):
         sys.stdout.write(f"{printable(each)}\n")
     return common.EXIT_OK
-
-
-_ACTIONS: Mapping[str, Callable[[Client, argparse.Namespace], Awaitable[int]]] = {
-    "create": _create,
-    "list": _list,
-    "show": _read,
-    "delete": _delete,
-    "link": _link,
-    "unlink": _unlink,
-    "work": _work,
-}

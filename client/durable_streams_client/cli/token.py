@@ -1,14 +1,14 @@
-"""``durable-streams token mint``: a token that says what may be done."""
+"""``durable-streams token mint``: sign an access token."""
 
 import argparse
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 
 from durable_streams_client import tokens
-from durable_streams_client.cli import argtypes as arguments
+from durable_streams_client.cli import argtypes, common
+from durable_streams_client.cli.parser import CommandParser
 
-EXIT_OK, EXIT_USAGE = 0, 2
 DEFAULT_FILE = "auth.toml"
 
 _EPILOG = """\
@@ -17,61 +17,46 @@ examples:
   durable-streams token mint --allow all:* --allow admin --ttl 1d
   export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --append logs/ --ttl 12h)
 
-The key that signs is in the cluster's auth-file: durable-streams secure makes one. A path that ends with / stands for
-all that is below it, and * for every stream. What else --allow takes: docs/security.md.
+The signing key is in the cluster's auth file, which durable-streams secure creates. A path that ends with / matches
+every stream below it, and * matches all streams. docs/security.md lists the scopes that --allow accepts.
 
 exit codes: 0 done, 2 bad usage, or no key
 """
-_MINT = "Print a token. Whoever has it can do what it says until it ends: no node has to know of it."
+_MINT = "Print a signed token. Its bearer has the given access until it expires. No node is contacted."
 
 
-def run(argv: Sequence[str], environ: Mapping[str, str]) -> int:
-    """Run ``token ...`` and return the exit code; ``argv`` is what comes after it."""
-    try:
-        options = build().parse_args(list(argv))
-        sys.stdout.write(
-            f"{_mint(Path(options.file or environ.get(arguments.AUTH_FILE_ENV) or DEFAULT_FILE), options)}\n"
-        )
-    except SystemExit as exit_:  # argparse has printed help (0) or its complaint (2)
-        return EXIT_USAGE if exit_.code else EXIT_OK
-    except ValueError as error:
-        sys.stderr.write(f"durable-streams: error: {error}\n")
-        return EXIT_USAGE
-    return EXIT_OK
+def register(root: CommandParser) -> None:
+    """Add the ``token`` commands."""
+    root.add_command("token", "create access tokens", _configure)
 
 
-def build() -> argparse.ArgumentParser:
-    """The parser of all actions."""
-    parser = argparse.ArgumentParser(
-        prog="durable-streams token",
-        description="Make tokens that say what may be done.",
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-    mint = actions.add_parser(
-        "mint",
-        help="print a token",
-        description=_MINT,
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    for name, does in (("read", "be read"), ("append", "be appended to"), ("create", "be created")):
-        mint.add_argument(f"--{name}", metavar="PATH", action="append", default=[], help=f"what may {does}")
-    mint.add_argument("--allow", metavar="GRANT", action="append", default=[], help="more, such as delete:chats/42")
-    mint.add_argument("--subject", metavar="NAME", default="", help="who it is for; limits are kept by subject")
+def _configure(parser: CommandParser) -> None:
+    parser.define(None, "Create access tokens.", _EPILOG)
+    mint = parser.add_command("mint", "print a signed token")
+    mint.define(_run, _MINT, _EPILOG)
+    for name, verb in (("read", "reading"), ("append", "appending to"), ("create", "creating")):
+        mint.add_argument(f"--{name}", metavar="PATH", action="append", default=[], help=f"allow {verb} PATH")
     mint.add_argument(
-        "--ttl", metavar="TIME", type=arguments.seconds, default=3600.0, help="how long it holds (default 1h)"
+        "--allow", metavar="GRANT", action="append", default=[], help="another scope, such as delete:chats/42"
     )
+    mint.add_argument("--subject", metavar="NAME", default="", help="the token's subject; limits apply per subject")
+    mint.add_argument("--ttl", metavar="TIME", type=argtypes.seconds, default=3600.0, help="lifetime (default 1h)")
     mint.add_argument(
         "--auth-file",
         dest="file",
         metavar="FILE",
-        help=f"of the cluster (default {arguments.AUTH_FILE_ENV}, else {DEFAULT_FILE})",
+        help=f"the cluster's auth file (default {common.AUTH_FILE_ENV}, else {DEFAULT_FILE})",
     )
-    return parser
+
+
+def _run(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
+    options = parser.parse_args(argv)
+    try:
+        token = _mint(Path(options.file or environ.get(common.AUTH_FILE_ENV) or DEFAULT_FILE), options)
+    except ValueError as error:
+        return common.failed(str(error), common.EXIT_USAGE)
+    sys.stdout.write(f"{token}\n")
+    return common.EXIT_OK
 
 
 def _mint(path: Path, options: argparse.Namespace) -> str:

@@ -37,10 +37,11 @@ from urllib.parse import quote, urlsplit
 import msgspec
 from msgspec import Meta
 
+from durable_streams_client._internal.parsing import parse_size
 from durable_streams_cluster.auth.rate_limit import Bounds
 from durable_streams_cluster.auth.scopes import Grants
 from durable_streams_cluster.common.limits import RESERVED
-from durable_streams_cluster.config.schema import Address, parse_size
+from durable_streams_cluster.config.schema import Address
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")

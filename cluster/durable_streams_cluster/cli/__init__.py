@@ -1,1 +1,11 @@
-"""The cli package."""
+"""The server's commands, and the process-level concerns of running a server.
+
+- ``main``: adds the commands to the ``durable-streams`` tree, through an entry point.
+- ``serve`` (with ``config check``), ``gateway``, ``devcluster`` (``cluster up``), ``secure``, ``recover``, ``restore``
+  (with ``admin verify``): the commands.
+- ``process``: signals, exit codes, the ready line and the open-file limit.
+- ``workers``: supervises gateway processes that share a port. ``child``: runs a command until standard input closes.
+
+This is the top layer: it may import any server package and the SDK. It is the only server package that reads the
+command line or the environment, or writes to standard output.
+"""

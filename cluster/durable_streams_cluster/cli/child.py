@@ -9,7 +9,7 @@ import signal
 import sys
 import threading
 
-from durable_streams_client.cli import main as cli
+from durable_streams_client.cli.main import main as run_command
 
 GRACE_S = 20.0
 """How long the drain may take, for which then nobody waits."""
@@ -18,7 +18,7 @@ GRACE_S = 20.0
 def main() -> int:
     """Run the command line given; return its exit code."""
     threading.Thread(target=_watch, name="parent", daemon=True).start()
-    return cli.main(sys.argv[1:])
+    return run_command(sys.argv[1:])
 
 
 def _watch() -> None:

@@ -2,15 +2,14 @@
 
 import argparse
 import asyncio
-import importlib
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import cast
 
-from durable_streams_cluster.cli.main import EPILOG, add_settings, load, parse_strictly
-from durable_streams_cluster.cli.process import serve
+from durable_streams_client.cli.parser import CommandParser
+from durable_streams_cluster.cli.process import reports_config_errors, serve
+from durable_streams_cluster.cli.serve import EPILOG, add_settings, load, parse_strictly
 from durable_streams_cluster.cli.workers import Workers
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.gateway import GatewayConfig
@@ -18,48 +17,35 @@ from durable_streams_cluster.config.node import Addresses
 from durable_streams_cluster.config.schema import GATEWAY_SETTINGS, Address
 
 _DESCRIPTION = """\
-Run a gateway: the Durable Streams protocol over HTTP, in front of nodes that are elsewhere.
+Run a gateway, which serves the Durable Streams protocol over HTTP in front of a remote cluster.
 
-It stores nothing, so that there may be as many as there is traffic, behind any load balancer. Each stream that somebody
-follows is read from the cluster once, however many follow it here; nodes that come, go or lead end no live read.
+A gateway is stateless, so you can run any number of them behind a load balancer. It follows each stream from the
+cluster once, however many clients read it. Live reads survive membership and leadership changes.
 """
 _EXAMPLES = """\
 examples:
   durable-streams gateway --target 10.0.0.1:4438,10.0.0.2:4438,10.0.0.3:4438
   durable-streams gateway --target db:4438 --http 0.0.0.0:4537 --workers 4 --allow-unauthenticated
 
-With --workers N, N processes take the connections to --http in turn. Each has an ops listener of its own: the first at
---ops, the next one port higher.
+With --workers N, N processes share the --http port. Each has its own ops listener, on consecutive ports that start at
+--ops.
 
 """
 _BY_KEY = {setting.key: setting for setting in GATEWAY_SETTINGS}
 
 
-def build() -> argparse.ArgumentParser:
-    """The parser of ``gateway``."""
-    parser = argparse.ArgumentParser(
-        prog="durable-streams gateway",
-        description=_DESCRIPTION,
-        epilog=_EXAMPLES + EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
+def configure(parser: CommandParser) -> None:
+    """Define ``gateway``."""
+    parser.define(_run, _DESCRIPTION, _EXAMPLES + EPILOG)
     add_settings(parser, GATEWAY_SETTINGS)
-    parser.add_argument("--worker", type=int, help=argparse.SUPPRESS)  # Of a process that another gateway started.
-    return parser
+    parser.add_argument("--worker", type=int, help=argparse.SUPPRESS)  # Set by the supervising gateway process.
 
 
-def run(argv: Sequence[str], environ: Mapping[str, str]) -> int:
-    """Run a gateway with what follows ``gateway``; return the exit code.
-
-    Raises:
-        ConfigError: what is asked for cannot be; nothing was started.
-        SystemExit: argparse printed help (0) or its complaint (2).
-
-    """
-    options = parse_strictly(build(), argv, _BY_KEY)
+@reports_config_errors
+def _run(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
+    options = parse_strictly(parser, argv, _BY_KEY)
     config = load(options, environ, _BY_KEY, GatewayConfig.load)
-    # gRPC's C core writes lines of its own among ours, past every format; to be said before it is loaded.
+    # gRPC's C core logs to standard error, ignoring the log format. This must be set before gRPC is imported.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     if options.worker is None and config.workers > 1:
         return _supervise(config, argv)
@@ -67,13 +53,14 @@ def run(argv: Sequence[str], environ: Mapping[str, str]) -> int:
 
 
 def _serve(config: GatewayConfig, worker: int | None) -> int:
-    # By name: `--help` and what is wrong with a setting need none of its packages.
-    module = importlib.import_module("durable_streams_cluster.server.gateway")
+    # Not at the top, because `--help` and configuration errors work in the base install.
+    from durable_streams_cluster.server.gateway import run_gateway
+
     if worker is not None and config.ops.port:
         config = replace(config, ops=Address(config.ops.host, config.ops.port + worker))
 
     async def main(limits: Limits, stopping: asyncio.Event, on_ready: Callable[[str], None]) -> None:
-        await module.run_gateway(
+        await run_gateway(
             replace(config, limits=limits),
             stopping,
             lambda addresses: on_ready(_ready_line(addresses)),
@@ -103,4 +90,4 @@ def _supervise(config: GatewayConfig, argv: Sequence[str]) -> int:
 
 
 def _ready_line(addresses: Addresses) -> str:
-    return f"ready http={addresses.http} ops={cast('Address', addresses.ops)}"
+    return f"ready http={addresses.http} ops={addresses.ops}"

@@ -6,16 +6,16 @@ All commands that serve go through :func:`serve`; what they serve is an argument
 import asyncio
 import contextlib
 import gc
-import importlib
 import logging
 import os
 import resource
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import NoReturn, cast
+from typing import NoReturn
 
+from durable_streams_client.cli.parser import CommandParser, Handler
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, DiskHangs
 from durable_streams_cluster.common.limits import MIN_CONNECTIONS, FilePlan, Limits
 from durable_streams_cluster.config.node import LogConfig
@@ -32,6 +32,18 @@ _log = logging.getLogger(__name__)
 
 Main = Callable[[Limits, asyncio.Event, Callable[[str], None]], Awaitable[None]]
 """Serves within limits until the event is set, then drains; calls back once, with the ready line."""
+
+
+def reports_config_errors(handler: Handler) -> Handler:
+    """Decorate a command handler so that a ConfigError prints one line and gives exit code 2."""
+
+    def run(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
+        try:
+            return handler(parser, argv, environ)
+        except ConfigError as error:
+            return say(str(error), EXIT_USAGE)
+
+    return run
 
 
 def serve(
@@ -123,8 +135,9 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
     # Half of its threads look names up, and by itself it has four: two names whose servers are silent would keep nodes
     # from finding each other.
     os.environ.setdefault("UV_THREADPOOL_SIZE", "32")
-    # By name, as the node: `config check` must work without the packages that serving needs.
-    return cast("Callable[[], asyncio.AbstractEventLoop]", importlib.import_module("uvloop").new_event_loop)
+    import uvloop  # Not at the top, because `config check` works in the base install.
+
+    return uvloop.new_event_loop
 
 
 def _fit_open_files(limits: Limits, *, stores: bool) -> Limits:

@@ -1,52 +1,61 @@
-"""``admin recover``: what is left of a cluster that lost its quorum is looked at, and one directory goes on."""
+"""``durable-streams admin recover``: form a new cluster from a surviving data directory after quorum loss."""
 
 import argparse
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from random import SystemRandom
 
+from durable_streams_client.cli.common import add_output_option
+from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.admin.offline import Recovered, look, recover
+from durable_streams_cluster.cli.process import reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError
 from durable_streams_cluster.replica.unsafe_recovery import Choice, Found, choose
 from durable_streams_cluster.telemetry import logs
 
-EXIT_OK, EXIT_REFUSED, EXIT_USAGE = 0, 1, 2
+EXIT_OK, EXIT_REFUSED = 0, 1
 
 _DESCRIPTION = """\
-When a majority of a cluster's nodes is lost for good, with their disks: make a new cluster of one node out of the
-directory that has most. Whatever only the lost nodes had is lost, also what they had acknowledged.
+Recover a cluster after a majority of its nodes and their disks are lost for good. This creates a new one-node cluster
+from the most up-to-date data directory. Writes that only the lost nodes had are lost, even if they were acknowledged.
 
-Without --unsafe nothing of the data is changed: the directories, which have to be writable, are read through, and what
-would happen is said. Give every directory that is left, damaged ones too; their nodes must not run. While a majority
-of the directories is sound this is refused: start those nodes instead. So it is while one cannot be read, for that is
-no damage.
+Without --unsafe, nothing in the data changes: the command reads the directories, which must be writable, and reports
+what it would do. Name every remaining directory, including damaged ones, and stop their nodes first. Recovery is
+refused if a majority of the directories is intact (start those nodes instead), or if one is inaccessible, because that
+does not show that it is damaged.
 """
 _EPILOG = """\
-With --unsafe the chosen directory becomes that of a new cluster, with a new id, and its node the only member. Offsets
-that clients have of what is lost are answered 410 from then on, and none is ever given out again for other bytes.
-Start it as before; the others join it with empty directories. Their old directories are of another cluster for good.
-It may be ended at any moment: the directory is then what it was, or recovered.
+With --unsafe, the chosen directory gets a new cluster ID, and its node becomes the only member. Reads at offsets in the
+lost data get 410, and those offsets are never reused. Start the node as before, and let the others join with empty
+directories: their old ones can never rejoin. Interrupting the command is safe: the directory is then either unchanged
+or recovered.
 
 examples:
   durable-streams admin recover /mnt/n1 /mnt/n2 /mnt/n3
   durable-streams admin recover --unsafe /mnt/n1 /mnt/n2 /mnt/n3
   durable-streams admin recover --unsafe --yes c-0123456789abcdef /var/lib/durable-streams
 
-exit codes: 0 done, 1 refused, 2 bad usage, or a directory that is none or that a node uses
+exit codes: 0 done, 1 refused, 2 bad usage, or a directory that is not a data directory or is in use
 """
 
 
-def run(argv: Sequence[str]) -> int:
-    """Run ``recover ...`` and return the exit code.
+def configure(parser: CommandParser) -> None:
+    """Define ``admin recover``."""
+    parser.define(_run, _DESCRIPTION, _EPILOG)
+    parser.add_argument("directories", metavar="DIR", nargs="+", help="the data directory of a stopped member")
+    parser.add_argument("--unsafe", action="store_true", help="perform the recovery (default: dry run)")
+    parser.add_argument("--from", metavar="DIR", dest="source", help="use this directory, not the most up-to-date one")
+    parser.add_argument("--yes", metavar="CLUSTER", help="confirm with the old cluster's ID instead of at a prompt")
+    add_output_option(parser)
 
-    Raises:
-        ConfigError: a directory is none, or a node uses it; nothing was changed.
-        SystemExit: argparse printed help (0) or its complaint (2).
 
-    """
-    options = _parse(argv)
+@reports_config_errors
+def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) -> int:
+    options = parser.parse_args(argv)
+    if options.yes is not None and not options.unsafe:
+        parser.error("--yes confirms nothing without --unsafe")
     try:
         found = [look(each) for each in dict.fromkeys(map(Path, options.directories))]
         choice = choose(found, str(Path(options.source)) if options.source is not None else None)
@@ -88,34 +97,6 @@ def _recover(options: argparse.Namespace, choice: Choice) -> Recovered | None:
         _say(f"refused: {confirmed!r} is not the id of the cluster, {cluster}. Nothing was changed", EXIT_REFUSED)
         return None
     return recover(choice.source, SystemRandom().randrange)
-
-
-def build() -> argparse.ArgumentParser:
-    """The parser of ``admin recover``."""
-    parser = argparse.ArgumentParser(prog="durable-streams admin", allow_abbrev=False)
-    actions = parser.add_subparsers(dest="action", required=True)
-    each = actions.add_parser(
-        "recover",
-        help="go on from one directory",
-        description=_DESCRIPTION,
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    each.add_argument("directories", metavar="DIR", nargs="+", help="the data directory of a member that does not run")
-    each.add_argument("--unsafe", action="store_true", help="do it; without this, it is only said what would be done")
-    each.add_argument("--from", metavar="DIR", dest="source", help="go on from this one, not from the one with most")
-    each.add_argument("--yes", metavar="CLUSTER", help="the id of the cluster that ends: do not ask for it")
-    each.add_argument("-o", "--output", choices=("table", "json"), default="table", help="(default table)")
-    each.set_defaults(refuse=each.error)
-    return parser
-
-
-def _parse(argv: Sequence[str]) -> argparse.Namespace:
-    options = build().parse_args(argv)
-    if options.yes is not None and not options.unsafe:
-        options.refuse("--yes confirms nothing without --unsafe")
-    return options
 
 
 # --- What is printed.

@@ -1,20 +1,24 @@
-"""``durable-streams admin restore`` and ``admin verify``: data directories of nodes that do not run."""
+"""``durable-streams admin restore`` and ``admin verify``: offline operations on data directories."""
 
 import argparse
 import json
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest
 from durable_streams_client.admin.backup.repository import Place, PlaceError, place
+from durable_streams_client.cli.common import add_output_option
 from durable_streams_client.cli.output import Progress
+from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.admin.offline import look
 from durable_streams_cluster.admin.restore import restore
+from durable_streams_cluster.cli.process import reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError
 from durable_streams_cluster.config.node import parse_node
 from durable_streams_cluster.telemetry import logs
@@ -22,44 +26,54 @@ from durable_streams_cluster.telemetry import logs
 EXIT_OK, EXIT_REFUSED = 0, 1
 
 _RESTORE = """\
-Make an empty directory that of a node which has what a backup has. It is of a new cluster, with a new id, and its
-node the only member: start it, and let others join it on empty directories. Nothing that runs is touched.
+Restore a backup into an empty directory. The result is the only member of a new cluster with a new ID: start it, and
+let other nodes join with empty directories. No running node is affected.
 """
 _RESTORE_EPILOG = """\
-PLACE is a folder, or s3://BUCKET/PREFIX: see durable-streams admin backup --help. Offsets that clients have of what
-came behind the backup are answered 410, and none is ever given out again for other bytes. It may be ended at any
-moment, and the same command goes on from there.
+PLACE is a directory or s3://BUCKET/PREFIX: see durable-streams admin backup --help. Reads at offsets written after the
+backup get 410, and those offsets are never reused. If the command is interrupted, run it again to resume.
 
 examples:
   durable-streams admin restore /mnt/backups ./data
   durable-streams admin restore s3://backups/streams /var/lib/durable-streams --backup 20261220T055238Z-1234
   durable-streams serve --data-dir ./data
 
-exit codes: 0 done, 1 refused or damaged, 2 bad usage, or a directory that has something else in it or that a node uses
+exit codes: 0 done, 1 refused or damaged, 2 bad usage, or a directory that is not empty or is in use
 """
 _VERIFY = """\
-Read the data directories of nodes that do not run, every entry and every append, and say whether they are sound, and
-what they hold. Nothing is changed.
+Read every log entry and append in the data directories of stopped nodes, and report their state and any corruption.
+Nothing is changed.
 """
 _VERIFY_EPILOG = """\
 examples:
   durable-streams admin verify /var/lib/durable-streams
 
-exit codes: 0 sound, 1 damaged or it cannot be told, 2 bad usage, or a directory that is none or that a node uses
+exit codes: 0 sound, 1 damaged or unreadable, 2 bad usage, or a directory that is not a data directory or is in use
 """
 
 
-def run(argv: Sequence[str]) -> int:
-    """Run ``restore ...`` or ``verify ...`` and return the exit code.
+def configure_restore(parser: CommandParser) -> None:
+    """Define ``admin restore``."""
+    parser.define(reports_config_errors(partial(_run, _restore)), _RESTORE, _RESTORE_EPILOG)
+    parser.add_argument("place", metavar="PLACE", help="the backup repository")
+    parser.add_argument("directory", metavar="DIR", help="an empty or new directory")
+    parser.add_argument("--backup", metavar="BACKUP", help="backup ID (default: the newest, if all are of one cluster)")
+    parser.add_argument("--node", metavar="NAME", type=parse_node, help="the node's name (default: as in the backup)")
+    add_output_option(parser)
 
-    Raises:
-        ConfigError: a directory is not what it has to be, or a node uses it; nothing was changed.
-        SystemExit: argparse printed help (0) or its complaint (2).
 
-    """
-    options = build().parse_args(argv)
+def configure_verify(parser: CommandParser) -> None:
+    """Define ``admin verify``."""
+    parser.define(reports_config_errors(partial(_run, _verify)), _VERIFY, _VERIFY_EPILOG)
+    parser.add_argument("directories", metavar="DIR", nargs="+", help="the data directory of a stopped node")
+
+
+def _run(
+    action: Callable[[argparse.Namespace], int], parser: CommandParser, argv: list[str], _environ: Mapping[str, str]
+) -> int:
+    options = parser.parse_args(argv)
     try:
-        return _restore(options) if options.action == "restore" else _verify(options)
+        return action(options)
     except DataDirLocked as error:
         raise ConfigError(f"{error}. Next step: end that node") from error
     except (PlaceError, StorageError, ValueError) as error:
@@ -124,25 +138,3 @@ def _verify(options: argparse.Namespace) -> int:
             said = f"sound; {found.node} of cluster {found.cluster}, up to entry {found.held.last.index}"
         sys.stdout.write(f"{logs.escape(f'{each}: {said}')}\n")
     return code
-
-
-def build() -> argparse.ArgumentParser:
-    """The parser of both."""
-    parser = argparse.ArgumentParser(prog="durable-streams admin", allow_abbrev=False)
-    actions = parser.add_subparsers(dest="action", required=True)
-
-    def action(name: str, short: str, long: str, epilog: str) -> argparse.ArgumentParser:
-        form = argparse.RawDescriptionHelpFormatter
-        return actions.add_parser(
-            name, help=short, description=long, epilog=epilog, formatter_class=form, allow_abbrev=False
-        )
-
-    each = action("restore", "a data directory from a backup", _RESTORE, _RESTORE_EPILOG)
-    each.add_argument("place", metavar="PLACE", help="where backups are")
-    each.add_argument("directory", metavar="DIR", help="an empty directory, or a new one")
-    each.add_argument("--backup", metavar="BACKUP", help="which one (default: the newest, if all are of one cluster)")
-    each.add_argument("--node", metavar="NAME", type=parse_node, help="what the node is called (default: as it was)")
-    each.add_argument("-o", "--output", choices=("table", "json"), default="table", help="(default table)")
-    check = action("verify", "read a data directory through", _VERIFY, _VERIFY_EPILOG)
-    check.add_argument("directories", metavar="DIR", nargs="+", help="the data directory of a node that does not run")
-    return parser

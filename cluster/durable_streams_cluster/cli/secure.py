@@ -1,15 +1,17 @@
-"""``durable-streams secure``: all that a cluster needs to know who asks, and to be believed, in one new folder."""
+"""``durable-streams secure``: generate the certificates, signing key and settings of a secured cluster."""
 
 import argparse
 import os
 import secrets
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from durable_streams_client._internal.parsing import parse_host
+from durable_streams_client.cli.parser import CommandParser
+from durable_streams_cluster.cli.process import reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError
-from durable_streams_cluster.config.schema import parse_host
 from durable_streams_cluster.net.pki import Papers, authority, hosts_of, vouched
 
 LOCAL = ("localhost", "127.0.0.1", "::1")
@@ -18,9 +20,8 @@ CA_DAYS, DAYS = 3650, 825
 """What browsers and systems take of a private authority."""
 
 _DESCRIPTION = """\
-Make a new folder with what a cluster needs so that nobody gets in who should not: certificates, an authority that
-vouches for them, and a key that signs tokens. Nodes then speak TLS, with clients and among themselves, and whoever asks
-for anything needs a token.
+Create a directory with everything that secures a cluster: a certificate authority, a node certificate and a key that
+signs tokens. Nodes that use it speak TLS to clients and peers, and require a token for every request.
 """
 _EPILOG = """\
 examples:
@@ -30,11 +31,11 @@ examples:
 
   durable-streams secure ./secure --host a.example --host b.example --host c.example    # the same folder on each node
 
-Clients believe the nodes with --ca DIR/ca.crt, or when their machines trust that file. Whoever has ca.key can pass for
-a node: keep it elsewhere, for the next certificates. To make those, for the same hosts:
+Clients verify the nodes with --ca DIR/ca.crt, or by adding that file to their system's trust store. Anyone with ca.key
+can impersonate a node, so store it elsewhere. You need it again to renew the certificate for the same hosts:
 durable-streams secure DIR --renew.
 
-exit codes: 0 done, 2 bad usage, or the folder is there already
+exit codes: 0 done, 2 bad usage, or the directory already exists
 """
 _AUTH = """\
 # Who may do what with the streams of this cluster: docs/security.md. A secret, and the same on every node.
@@ -62,15 +63,24 @@ peer-ca = "{folder}/ca.crt"
 """
 
 
-def run(argv: Sequence[str]) -> int:
-    """Run ``secure ...`` and return the exit code.
+def configure(parser: CommandParser) -> None:
+    """Define ``secure``."""
+    parser.define(_run, _DESCRIPTION, _EPILOG)
+    parser.add_argument("folder", metavar="DIR", help="the directory to create")
+    parser.add_argument(
+        "--host",
+        metavar="HOST",
+        type=_host,
+        action="append",
+        default=[],
+        help="a name, wildcard (*.NAME) or address of the nodes, in addition to localhost; repeatable",
+    )
+    parser.add_argument("--renew", action="store_true", help="only issue a new certificate for the same hosts")
 
-    Raises:
-        ConfigError: the folder is there already, or cannot be written.
-        SystemExit: argparse printed help (0) or its complaint (2).
 
-    """
-    options = build().parse_args(list(argv))
+@reports_config_errors
+def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) -> int:
+    options = parser.parse_args(argv)
     folder = Path(options.folder).absolute()
     now = datetime.now(UTC)
     try:
@@ -88,29 +98,6 @@ def run(argv: Sequence[str]) -> int:
         f"then:    durable-streams token mint --auth-file {options.folder}/auth.toml --read chats/42 --ttl 1h\n"
     )
     return 0
-
-
-def build() -> argparse.ArgumentParser:
-    """The parser of the command."""
-    parser = argparse.ArgumentParser(
-        prog="durable-streams secure",
-        description=_DESCRIPTION,
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    parser.add_argument("folder", metavar="DIR", help="a new folder")
-    parser.add_argument(
-        "--host",
-        metavar="HOST",
-        type=_host,
-        action="append",
-        default=[],
-        help="a name or address that nodes are reached by, beside localhost; *.NAME: all just below that; may be given "
-        "more than once",
-    )
-    parser.add_argument("--renew", action="store_true", help="only a new certificate, for the same hosts")
-    return parser
 
 
 def _host(given: str) -> str:

@@ -1,6 +1,6 @@
 """Processes that share one port: started together, started again when one dies, and ended with this one.
 
-As in ``children``, the standard input of each is a pipe that ends with this process, however that ends.
+As in ``devcluster.supervisor``, the standard input of each is a pipe that ends with this process, however that ends.
 """
 
 import asyncio

@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from durable_streams_client._internal.parsing import parse_host, parse_size
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import (
     KIB,
@@ -30,8 +31,6 @@ from durable_streams_cluster.config.schema import (
     TlsFiles,
     parse_address,
     parse_duration,
-    parse_host,
-    parse_size,
 )
 from durable_streams_cluster.config.sources import (
     Given,

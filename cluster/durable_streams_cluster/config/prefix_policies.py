@@ -10,8 +10,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import quote, unquote
 
+from durable_streams_client._internal.parsing import parse_size
 from durable_streams_cluster.common.limits import MAX_TTL_S, RESERVED, Limits
-from durable_streams_cluster.config.schema import parse_duration, parse_size
+from durable_streams_cluster.config.schema import parse_duration
 
 CACHED = 10_000
 _DAY_S = 24 * 3600

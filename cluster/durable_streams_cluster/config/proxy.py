@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from durable_streams_cluster.config.schema import parse_duration, parse_size
+from durable_streams_client._internal.parsing import parse_size
+from durable_streams_cluster.config.schema import parse_duration
 from durable_streams_cluster.config.sources import Values, items, number, parse_url
 
 MIN_SECRET = 16

@@ -1,16 +1,16 @@
-"""The settings by name, and how their values are written: one table, and a parser a kind.
+"""The table of all settings, and the value types that it uses.
 
-A parser is given text and raises ValueError with the rule that was broken; ``config`` adds which setting it was, and
-who gave it. The command line's flags, the names in the environment and the keys of the file come from ``SETTINGS``.
+Command-line flags, environment variables and TOML keys are all derived from ``SETTINGS``. A value parser takes text and
+raises ValueError with the rule that was violated; ``sources`` adds the name and the source of the setting.
 """
 
 import difflib
-import ipaddress
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal, NoReturn
 
+from durable_streams_client._internal.parsing import DAY_S, as_ip, parse_seconds, split_address
 from durable_streams_cluster.common.errors import ConfigError
 
 ENV_PREFIX = "DURABLE_STREAMS_"
@@ -261,13 +261,13 @@ class Address:
     @property
     def is_wildcard(self) -> bool:
         """Every interface: nothing that another machine could dial."""
-        ip = _as_ip(self.host)
+        ip = as_ip(self.host)
         return ip is not None and ip.is_unspecified
 
     @property
     def is_loopback(self) -> bool:
         """Reachable from this machine only. A name other than localhost may resolve to anything: not loopback."""
-        ip = _as_ip(self.host)
+        ip = as_ip(self.host)
         return self.host.lower() == "localhost" if ip is None else ip.is_loopback
 
 
@@ -288,68 +288,14 @@ def unknown_key(key: str, source: str, known: Iterable[str]) -> NoReturn:
     raise ConfigError(f"{source}: unknown setting {key!r}{hint}")
 
 
-def _as_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    try:
-        ip = ipaddress.ip_address(host)
-    except ValueError:
-        return None
-    # ::ffff:0.0.0.0 binds every IPv4 interface: judged as what it stands for.
-    return getattr(ip, "ipv4_mapped", None) or ip
-
-
-_NAME = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9_-]{1,63}(?<!-))*\.?")
-
-
-def parse_host(text: str) -> str:
-    """Return a host name or IP address, as given. Raises ValueError."""
-    # A last label of digits is an address in disguise: "0" and "127.1" mean something to the resolver.
-    if _as_ip(text) or (_NAME.fullmatch(text) and not re.search(r"(^|\.)(\d+|0[xX][0-9a-fA-F]*)\.?$", text)):
-        return text
-    raise ValueError(f"{text!r} is not a host name or IP address")
-
-
 def parse_address(text: str) -> Address:
-    """``HOST:PORT``, ``[IPv6]:PORT``. Raises ValueError."""
-    host, colon, port = text.rpartition(":")
-    if not colon or not re.fullmatch(r"[0-9]{1,5}", port) or int(port) > 65535:
-        raise ValueError(f"{text!r} is not HOST:PORT (port 0 to 65535)")
-    if not host:
-        raise ValueError(f"{text!r} has no host: write 127.0.0.1:{port}, or 0.0.0.0:{port} for every interface")
-    if host.startswith("[") and host.endswith("]") and ":" in host:
-        return Address(parse_host(host[1:-1]), int(port))
-    if ":" in host:
-        raise ValueError(f"{text!r}: write an IPv6 address in brackets, like [::1]:{port}")
-    return Address(parse_host(host), int(port))
-
-
-_DAY_S = 24 * 3600
-_DURATION_UNITS: Mapping[str, float] = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": _DAY_S}
-_SIZE_UNITS: Mapping[str, int] = {"": 1, "B": 1} | {
-    prefix + suffix: base**power
-    for suffix, base in (("B", 1000), ("iB", 1024))
-    for power, prefix in enumerate("KMGT", start=1)
-}
+    """Parse ``HOST:PORT`` or ``[IPv6]:PORT``. Raises ValueError."""
+    return Address(*split_address(text))
 
 
 def parse_duration(text: str, most_days: int = 1) -> float:
-    """``500ms``, ``30s``, ``2m``, ``1h``, ``7d`` as seconds, more than none. Raises ValueError."""
-    match = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,3})?)(ms|s|m|h|d)", text)
-    if match is None:
-        raise ValueError(f"{text!r} is not a duration: write a number and ms, s, m, h or d, like 30s")
-    seconds = float(match[1]) * _DURATION_UNITS[match[2]]
-    if not 0 < seconds <= most_days * _DAY_S:
+    """Return a duration in seconds, which must be positive and at most ``most_days`` days. Raises ValueError."""
+    seconds = parse_seconds(text)
+    if not 0 < seconds <= most_days * DAY_S:
         raise ValueError(f"{text!r} must be more than zero and at most {f'{most_days}d' if most_days > 1 else '24h'}")
     return seconds
-
-
-def parse_size(text: str) -> int:
-    """``16MiB``, ``1GB`` or plain bytes, more than none. Raises ValueError."""
-    match = re.fullmatch(r"([0-9]{1,18}) ?([A-Za-z]{0,3})", text)
-    if match is None or match[2] not in _SIZE_UNITS:
-        raise ValueError(
-            f"{text!r} is not a size: write bytes, or a number and KiB, MiB, GiB, KB, MB or GB, like 16MiB"
-        )
-    size = int(match[1]) * _SIZE_UNITS[match[2]]
-    if size == 0:
-        raise ValueError("must be more than zero")
-    return size

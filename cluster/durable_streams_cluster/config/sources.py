@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import NoReturn, TypeVar
 from urllib.parse import urlsplit
 
+from durable_streams_client._internal.parsing import parse_host
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.config.prefix_policies import write_policies
 from durable_streams_cluster.config.schema import (
@@ -23,7 +24,6 @@ from durable_streams_cluster.config.schema import (
     SETTINGS,
     Setting,
     is_service_link,
-    parse_host,
     unknown_key,
 )
 

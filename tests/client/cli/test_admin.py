@@ -6,7 +6,6 @@ import socket
 import grpc
 import pytest
 
-from durable_streams_client.cli import admin
 from durable_streams_client.cli import main as command
 from durable_streams_proto.v1.admin_pb2 import OwnerUsage
 from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest, Member
@@ -16,7 +15,7 @@ DONE, NO_LEADER = ChangeReply.DONE, ChangeReply.NO_LEADER
 
 
 def run(*argv: str, environ: dict[str, str] | None = None) -> int:
-    return admin.run(argv, environ or {})
+    return command.main(["admin", *argv], environ or {})
 
 
 @pytest.fixture

@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from durable_streams_client.cli import admin
-from tests.client.cli.test_admin import nowhere
+from tests.client.cli.test_admin import nowhere, run
 from tests.client.fake_admin import Node, listening, status
 from tests.support.cluster_process import kill, running_cluster, until_gone
 
@@ -30,7 +29,7 @@ def test_of_those_that_answer_and_of_none(tmp_path: Path, nowhere: str, capsys: 
     file = tmp_path / "out.tar.gz"
     node = Node(said=status())
     with listening(node) as target:
-        assert admin.run(["doctor", "--file", str(file), "--target", f"{nowhere},{target}"], {}) == 0
+        assert run("doctor", "--file", str(file), "--target", f"{nowhere},{target}") == 0
         said = capsys.readouterr().out
         assert f"{nowhere} does not answer: " in said
         assert f"written: {file}\n" in said
@@ -40,9 +39,9 @@ def test_of_those_that_answer_and_of_none(tmp_path: Path, nowhere: str, capsys: 
         assert set(found) == {*ABOUT, f"{folder}/log.txt", f"{folder}/_evil"}, "nothing leaves its folder"
         assert list(json.loads(found["failures.json"])) == [nowhere]
         assert json.loads(found["status.json"])["leader"] == "n1"
-        assert admin.run(["doctor", "--file", str(file), "--target", target], {}) == 1
+        assert run("doctor", "--file", str(file), "--target", target) == 1
         assert "File exists. Next step: name another file with --file" in capsys.readouterr().err
-    assert admin.run(["doctor", "--file", str(tmp_path / "none"), "--target", nowhere], {}) == 1
+    assert run("doctor", "--file", str(tmp_path / "none"), "--target", nowhere) == 1
     assert "no node answers" in capsys.readouterr().err
     assert not (tmp_path / "none").exists()
 
@@ -52,7 +51,7 @@ def test_a_node_that_hangs_hides_no_other(capsysbinary: pytest.CaptureFixture[by
         hangs.bind(("127.0.0.1", 0))
         hangs.listen()
         hung = f"127.0.0.1:{hangs.getsockname()[1]}"
-        assert admin.run(["doctor", "--file", "-", "--target", f"{target},{hung}", "--timeout", "2s"], {}) == 0
+        assert run("doctor", "--file", "-", "--target", f"{target},{hung}", "--timeout", "2s") == 0
     said = capsysbinary.readouterr()
     assert f"{hung} does not answer: no answer within 1 s\n".encode() in said.err
     with tarfile.open(fileobj=io.BytesIO(said.out)) as tar:
@@ -65,7 +64,7 @@ def test_one_address_leads_to_all_nodes_that_run_and_none_need_lead(
 ) -> None:
     with running_cluster(folder=tmp_path / "nodes") as cluster:
         first, last = cluster.targets[0], cluster.targets[-1]
-        assert admin.run(["doctor", "--file", str(tmp_path / "all"), "--target", first], {}) == 0
+        assert run("doctor", "--file", str(tmp_path / "all"), "--target", first) == 0
         found = contents(tmp_path / "all")
         assert set(found) == {*ABOUT, *(f"{node}/{part}" for node in cluster.names for part in PARTS)}
         assert "[+]leader: " in found["n2/ready.txt"]
@@ -79,6 +78,6 @@ def test_one_address_leads_to_all_nodes_that_run_and_none_need_lead(
         until_gone(pids)
         capsys.readouterr()
         words = ["doctor", "--file", str(tmp_path / "one"), "--target", f"{first},{last}", "--timeout", "10s"]
-        assert admin.run(words, {}) == 0
+        assert run(*words) == 0
         assert {name.partition("/")[0] for name in contents(tmp_path / "one")} == {*ABOUT, "n3"}
         assert f"{first} does not answer: " in capsys.readouterr().out

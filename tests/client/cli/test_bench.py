@@ -132,7 +132,7 @@ def test_an_interrupt_leaves_nothing(phase: str, server: Server) -> None:
     # Whoever runs the tests in the background of a shell has them ignore interrupts.
     program = (
         "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler); "
-        "from durable_streams_client import cli; sys.exit(cli.main(sys.argv[1:]))"
+        "from durable_streams_client.cli.main import main; sys.exit(main(sys.argv[1:]))"
     )
     target = f"{LOOPBACK}:{server.ports['grpc']}"
     command = [sys.executable, "-c", program, "bench", "team/a/", "--phase", phase, "--seconds", "600"]
@@ -213,7 +213,8 @@ class Shelf(FakeTransport):
 
 async def bench(shelf: Shelf, *phases: str) -> int:
     argv = [word for phase in phases or ("append",) for word in ("--phase", phase)]
-    options = cli_bench.build().parse_args([*argv, *FEW])
+    parser, _ = main.build_parser().resolve(["bench"])
+    options = parser.parse_args([*argv, *FEW])
     options.target = ["nowhere:1"]
     return await cli_bench._bench(client_of(shelf), options)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import jwt
 import pytest
 
-from durable_streams_client.cli.common import add_identity, take_identity
+from durable_streams_client.cli.common import add_connection_options, resolve_credentials
 from durable_streams_client.transport.tls import Tls
 
 KEY = "k" * 32
@@ -14,10 +14,10 @@ KEY = "k" * 32
 
 def identity(*words: str, target: str = "127.0.0.1:4438", **environ: str) -> argparse.Namespace:
     parser = argparse.ArgumentParser()
-    add_identity(parser)
+    add_connection_options(parser)
     options = parser.parse_args(words)
     options.target = [target]
-    take_identity(options, {f"DURABLE_STREAMS_{name}": value for name, value in environ.items()})
+    resolve_credentials(options, {f"DURABLE_STREAMS_{name}": value for name, value in environ.items()})
     return options
 
 

@@ -155,7 +155,7 @@ def test_an_interrupt_ends_it_while_nothing_comes(server: Server) -> None:
     # Whoever runs the tests in the background of a shell has them ignore interrupts.
     program = (
         "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler); "
-        "from durable_streams_client import cli; sys.exit(cli.main(sys.argv[1:]))"
+        "from durable_streams_client.cli.main import main; sys.exit(main(sys.argv[1:]))"
     )
     path, target = uuid4().hex, f"{LOOPBACK}:{server.ports['grpc']}"
     command = [sys.executable, "-c", program, "append", path, "--lines", "--create"]

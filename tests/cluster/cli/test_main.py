@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from durable_streams_client.cli import main as command
-from durable_streams_cluster.cli import main, process
+from durable_streams_cluster.cli import process, serve
 from durable_streams_cluster.common.errors import ConfigError, CorruptData, DataDirLocked
 from durable_streams_cluster.config.node import Addresses, Config
 from durable_streams_cluster.config.schema import Address
@@ -55,7 +55,9 @@ class FakeNode:
 
 
 def run(*argv: str, node: FakeNode | None = None, environ: dict[str, str] | None = None) -> int:
-    return main.run(argv, environ=environ or {}, node=node or FakeNode())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("durable_streams_cluster.server.node.run_node", (node or FakeNode()).run_node)
+        return command.main(argv, environ or {})
 
 
 # --- serve
@@ -74,11 +76,11 @@ def test_a_signal_drains_and_ends_cleanly(number: int, capsys: pytest.CaptureFix
 def test_the_ready_line_names_every_open_listener() -> None:
     addresses = Addresses(*(Address("127.0.0.1", port) for port in (4437, 4438, 4439, 4440)))
     config = Config.load({}, {}, None)
-    assert main.ready_line(config, addresses) == (
+    assert serve.ready_line(config, addresses) == (
         "ready http=127.0.0.1:4437 grpc=127.0.0.1:4438 peer=127.0.0.1:4439 ops=127.0.0.1:4440 node=n1 data=./data"
     )
     memory = Config.load({"in-memory": "true"}, {}, None)
-    assert main.ready_line(memory, addresses).endswith(" node=n1 data=:memory:")
+    assert serve.ready_line(memory, addresses).endswith(" node=n1 data=:memory:")
 
 
 @pytest.mark.parametrize(
@@ -106,7 +108,7 @@ def test_a_failure_has_its_traceback_at_debug_only(capsys: pytest.CaptureFixture
 
 def test_warnings_reach_the_log(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("serve", environ={"DURABLE_STREAMS_HTPP": "x"}) == 0
-    assert "WARNING process: ignored unknown environment variables: DURABLE_STREAMS_HTPP" in capsys.readouterr().err
+    assert "WARNING cli.process: ignored unknown environment variables: DURABLE_STREAMS_HTPP" in capsys.readouterr().err
 
 
 def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path: Path) -> None:
@@ -130,7 +132,7 @@ def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path: Path) -
         (["serve", "--http", "nowhere"], "http (flag --http): 'nowhere' is not HOST:PORT"),
         (["serve", "--config", "/does/not/exist"], "flag --config: cannot read /does/not/exist: "),
         (["config", "check", "--join", "a"], "join (flag --join): 'a' is not HOST:PORT"),
-        (["config"], "required: action"),
+        (["config"], "required: ACTION"),
         (["config", "chekc"], "invalid choice: 'chekc'"),
     ],
 )
@@ -176,14 +178,15 @@ def test_nobody_reads_the_ready_line(monkeypatch: pytest.MonkeyPatch, capfd: pyt
 
 STUCK = """
 import asyncio, sys
-from durable_streams_cluster import cli
-from durable_streams_cluster.config import Addresses
-from durable_streams_cluster.settings import Address
-class Node:
-    async def run_node(self, config, stopping, on_ready):
-        on_ready(Addresses(Address("127.0.0.1", 1)))
-        await asyncio.Event().wait()
-sys.exit(cli.run(["serve"], node=Node()))
+from durable_streams_client.cli.main import main
+from durable_streams_cluster.config.node import Addresses
+from durable_streams_cluster.config.schema import Address
+from durable_streams_cluster.server import node
+async def run_node(config, stopping, on_ready):
+    on_ready(Addresses(Address("127.0.0.1", 1)))
+    await asyncio.Event().wait()
+node.run_node = run_node
+sys.exit(main(["serve"]))
 """
 
 
@@ -221,7 +224,8 @@ def test_who_reads_no_errors_holds_up_no_end(monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.integration
 def test_what_is_closed_at_the_start_gets_no_other_file() -> None:
     script = (
-        "import os, sys; from durable_streams_client.cli import main; main(['-V']); print(os.dup(2), file=sys.stderr)"
+        "import os, sys; from durable_streams_client.cli.main import main; main(['-V']); "
+        "print(os.dup(2), file=sys.stderr)"
     )
     begun = subprocess.run(
         ["/bin/sh", "-c", 'exec "$0" -c "$1" <&- >&-', sys.executable, script],
@@ -283,9 +287,9 @@ def test_the_limit_of_open_files_is_raised_to_what_is_needed(
             System(1024, 4096),
             (),
             2660,
-            "WARNING process: the system allows this process 4096 open files, and 848 are for the process itself: that "
-            "leaves room for 2660 connections, not 10000; one more is refused with 503. For all of them, raise the "
-            "limit to 12104 (ulimit -n in a shell, LimitNOFILE= in a systemd unit) and start again\n",
+            "WARNING cli.process: the system allows this process 4096 open files, and 848 are for the process itself: "
+            "that leaves room for 2660 connections, not 10000; one more is refused with 503. For all of them, raise "
+            "the limit to 12104 (ulimit -n in a shell, LimitNOFILE= in a systemd unit) and start again\n",
         ),
         (System(1024, 524_288, fixed=True), (), 142, "allows this process 1024 open files"),
         (System(1024, 1024), ("--in-memory",), 551, "and 336 are for the process itself"),
@@ -342,7 +346,7 @@ BASE_INSTALL = """
 import sys
 for name in ("rocksdict", "msgspec", "uvicorn", "httptools", "uvloop", "prometheus_client", "rich"):
     sys.modules[name] = None
-from durable_streams_client.cli import main
+from durable_streams_client.cli.main import main
 sys.exit(main(sys.argv[1:]))
 """
 
@@ -372,17 +376,14 @@ def test_the_base_install(argv: list[str], code: int, says: str) -> None:
     assert says in done.stdout + done.stderr
 
 
-def test_without_the_cluster_at_all(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    class Absent:
-        def find_spec(self, name: str, *_: object) -> None:
-            if name == "durable_streams_cluster":
-                raise ModuleNotFoundError(f"No module named {name!r}", name=name)
-
-    for name in ("durable_streams_cluster.cli.main", "durable_streams_cluster"):
-        monkeypatch.delitem(sys.modules, name)
-    monkeypatch.setattr(sys, "meta_path", [Absent(), *sys.meta_path])
-    assert command.main(["serve"]) == 2
-    assert "pip install 'durable-streams-cluster[cluster]'" in capsys.readouterr().err
+@pytest.mark.integration
+@pytest.mark.parametrize("argv", [["--help"], ["read", "--help"], ["token", "mint", "--help"], ["config", "check"]])
+def test_light_commands_import_no_heavy_packages(argv: list[str]) -> None:
+    script = (
+        "import sys; from durable_streams_client.cli.main import main; assert main(sys.argv[1:]) == 0; "
+        "assert not {'rocksdict', 'grpc', 'google.protobuf', 'shtab'} & sys.modules.keys()"
+    )
+    subprocess.run([sys.executable, "-c", script, *argv], env=clean_environment(), capture_output=True, check=True)
 
 
 def test_a_missing_module_of_ours_is_no_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:

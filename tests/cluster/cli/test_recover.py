@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from durable_streams_client.cli.main import main
 from durable_streams_cluster.admin.offline import Recovered
-from durable_streams_cluster.cli import main
 from durable_streams_cluster.cli import recover as cli_recover
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.ids import Index, NodeId, Term
@@ -50,7 +50,7 @@ def test_the_id_is_typed(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setattr("sys.stdin", Terminal(typed))
-    assert main.run(["admin", "recover", "--unsafe", "/n1/", "/n1"], environ={}) == code
+    assert main(["admin", "recover", "--unsafe", "/n1/", "/n1"], environ={}) == code
     out, err = capsys.readouterr()
     assert "WARNING: this ends cluster c-old" in err
     assert "type the id of the cluster that ends (c-old): " in err
@@ -69,7 +69,7 @@ def test_a_file_that_the_next_start_writes_is_a_warning(
         return does(found, draw)._replace(late="identity cannot be written: No space left on device")
 
     monkeypatch.setattr(cli_recover, "recover", recover)
-    assert main.run(["admin", "recover", "--unsafe", "--yes", "c-old", "/n1"], environ={}) == 0
+    assert main(["admin", "recover", "--unsafe", "--yes", "c-old", "/n1"], environ={}) == 0
     out, err = capsys.readouterr()
     assert recovered
     assert "/n1 is of cluster c-new now" in out
@@ -88,7 +88,7 @@ def test_while_one_cannot_be_read_nothing_is_offered(
         return sound(path)
 
     monkeypatch.setattr(cli_recover, "look", look)
-    assert main.run(["admin", "recover", *flags, "/n1", "/n2", "/n3"], environ={}) == 1
+    assert main(["admin", "recover", *flags, "/n1", "/n2", "/n3"], environ={}) == 1
     out, err = capsys.readouterr()
     assert (out, err) == ("", "durable-streams: error: whether /n2 is sound cannot be told\n")
     assert not recovered

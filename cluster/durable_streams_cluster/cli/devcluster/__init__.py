@@ -1,5 +1,7 @@
-"""A cluster on this machine, for people who try it: several ``serve`` processes under one (``cluster up``).
+"""``durable-streams cluster up``: a local development cluster of ``serve`` processes under one supervisor.
 
-``plan`` says which nodes there are and what each is told, ``children`` starts, watches and ends them, ``probe`` asks
-who leads, and ``screen`` is what the terminal shows. The edges of the process (arguments, signals) are in ``cli_up``.
+- ``command``: options, preflight checks and signals.
+- ``plan``: the name, ports and arguments of each node.
+- ``supervisor``: starts, restarts and stops the processes, and polls for the leader.
+- ``console``: the multiplexed terminal output.
 """

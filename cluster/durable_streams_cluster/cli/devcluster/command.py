@@ -1,6 +1,5 @@
-"""``cluster up``: arguments, what is looked at before anything is started, signals, and the key that starts a node."""
+"""``durable-streams cluster up``: options, preflight checks, signals and the restart key."""
 
-import argparse
 import asyncio
 import contextlib
 import errno
@@ -11,42 +10,44 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.cli.devcluster.console import Screen
 from durable_streams_cluster.cli.devcluster.plan import LISTENERS, LOOPBACK, LocalNode, Plan, plan
 from durable_streams_cluster.cli.devcluster.supervisor import Children
+from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, EXIT_USAGE, reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, StorageError
 from durable_streams_cluster.config.schema import ENV_PREFIX
 from durable_streams_cluster.storage.identity import IdentityFile
 
-EXIT_OK, EXIT_FAULT, EXIT_USAGE = 0, 1, 2
-
 _DESCRIPTION = """\
-Run a cluster on this machine, in this terminal: one process a node, every node's log with its name in front.
-A node that ends stays down until Enter is pressed here; ctrl-C stops all nodes, and a second one ends them at once.
+Run a cluster in this terminal, with one process per node. Each log line is prefixed with its node's name.
+A node that exits stays down until you press Enter. Ctrl-C stops all nodes gracefully; a second Ctrl-C kills them.
 """
 _EPILOG = """\
-node i (from 0) listens on 127.0.0.1, at ports BASE+10i (http), +1 (grpc), +2 (peer), +3 (ops), and keeps its data in
-DIR/n1, DIR/n2, ... Start it again on the same DIR, and the streams are there.
-Settings of all nodes come from the environment: DURABLE_STREAMS_LOG_LEVEL=debug, DURABLE_STREAMS_CONFIG=all.toml;
-`durable-streams serve --help` lists them.
+Node i (from 0) listens on 127.0.0.1 at ports BASE+10i (http), +1 (grpc), +2 (peer) and +3 (ops). The nodes keep their
+data in DIR/n1, DIR/n2 and so on, and reuse it when started again with the same DIR.
+All nodes read settings from the environment: DURABLE_STREAMS_LOG_LEVEL=debug, DURABLE_STREAMS_CONFIG=all.toml.
+`durable-streams serve --help` lists the settings.
 
 examples:
   durable-streams cluster up
   durable-streams cluster up --nodes 5 --base-port 5000 --data-dir /tmp/five
 
-exit codes: 0 all nodes ended cleanly, 1 a fault, 2 bad usage, a port in use, or a data directory of something else
+exit codes: 0 all nodes exited cleanly, 1 a fault, 2 bad usage, a port in use, or an incompatible data directory
 """
 
 
-def run(argv: Sequence[str], environ: Mapping[str, str]) -> int:
-    """Run ``up ...`` and return the exit code.
+def configure(parser: CommandParser) -> None:
+    """Define ``cluster up``."""
+    parser.define(_up, _DESCRIPTION, _EPILOG)
+    parser.add_argument("--nodes", type=int, default=3, metavar="N", help="number of nodes: 1, 3 or 5 (default 3)")
+    parser.add_argument("--data-dir", metavar="DIR", help="parent of the data directories (default ./data)")
+    parser.add_argument("--base-port", type=int, default=4437, metavar="PORT", help="the first port (default 4437)")
 
-    Raises:
-        ConfigError: what is asked for cannot be; nothing was started.
-        SystemExit: argparse printed help (0) or its complaint (2).
 
-    """
-    options = build().parse_args(argv)
+@reports_config_errors
+def _up(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
+    options = parser.parse_args(argv)
     asked = plan(options.nodes, options.data_dir or environ.get(f"{ENV_PREFIX}DATA_DIR") or "./data", options.base_port)
     _check_data(asked)
     _check_ports(asked)
@@ -58,24 +59,6 @@ def run(argv: Sequence[str], environ: Mapping[str, str]) -> int:
         except OSError:  # Its reader is gone: Python would fail on what is left, and end with another code.
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
     return code
-
-
-def build() -> argparse.ArgumentParser:
-    """The parser of ``cluster up``."""
-    parser = argparse.ArgumentParser(prog="durable-streams cluster", allow_abbrev=False)
-    actions = parser.add_subparsers(dest="action", required=True)
-    up = actions.add_parser(
-        "up",
-        help="run a cluster on this machine",
-        description=_DESCRIPTION,
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    up.add_argument("--nodes", type=int, default=3, metavar="N", help="how many: 1, 3 or 5 (default 3)")
-    up.add_argument("--data-dir", metavar="DIR", help="where their data is (default ./data)")
-    up.add_argument("--base-port", type=int, default=4437, metavar="PORT", help="the first port (default 4437)")
-    return parser
 
 
 # --- Before anything is started.

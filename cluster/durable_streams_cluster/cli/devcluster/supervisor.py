@@ -1,10 +1,10 @@
-"""The node processes of a local cluster: started, watched, started again, and ended with this one.
+"""Supervision of the node processes of a local cluster.
 
-Each child's standard input is a pipe that nobody writes to. It ends with this process, however that ends, and the child
-sees it (``cli_child``): no node is left behind, not even by ``kill -9``. Children are sessions of their own, so that
-ctrl-C in the terminal reaches this process alone, which ends them.
+Each child's standard input is a pipe that is never written to. The pipe closes when this process exits, even by
+``kill -9``, and the child then stops (see ``cli.child``). Each child runs in its own session, so that Ctrl-C reaches
+only this process, which stops the children.
 
-Asks nodes on this machine who leads: their ``/readyz?verbose`` says it in words (``node.Node``).
+The supervisor finds the leader by polling each node's ``/readyz?verbose``.
 """
 
 import asyncio
@@ -17,7 +17,13 @@ from durable_streams_cluster.cli.devcluster.console import Screen
 from durable_streams_cluster.cli.devcluster.plan import LOOPBACK, LocalNode, Plan
 from durable_streams_cluster.common.ids import NodeId
 
-PATIENCE_S = 1.0
+STOP_S = 20.0
+"""How long a node may drain. It gives itself ten seconds for requests, and two or three for the disk and its peers."""
+PROBE_S = 0.5
+"""How often the nodes are asked who leads."""
+MAX_LINE = 64 * 1024
+"""A longer line of a node's log is shown in pieces."""
+PROBE_TIMEOUT_S = 1.0
 _LEADS = re.compile(rb"\bleader in term (\d+), led by (\S+)$", re.MULTILINE)
 _REQUEST = b"GET /readyz?verbose HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 
@@ -33,7 +39,7 @@ async def leader(nodes: Iterable[LocalNode]) -> NodeId | None:
 async def _ask(node: LocalNode) -> tuple[int, NodeId] | None:
     """The term in which this node leads, and its name; None when it does not say so."""
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(LOOPBACK, node.port("ops"))
             try:
                 writer.write(_REQUEST)
@@ -44,14 +50,6 @@ async def _ask(node: LocalNode) -> tuple[int, NodeId] | None:
         return None
     found = _LEADS.search(said.replace(b"\r", b""))
     return (int(found[1]), NodeId(found[2].decode())) if found else None
-
-
-STOP_S = 20.0
-"""How long a node may drain. It gives itself ten seconds for requests, and two or three for the disk and its peers."""
-PROBE_S = 0.5
-"""How often the nodes are asked who leads."""
-MAX_LINE = 64 * 1024
-"""A longer line of a node's log is shown in pieces."""
 
 
 class Child:

@@ -51,7 +51,7 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
         "(default 3)",
         "(default ./data)",
         "(default 4437)",
-        "ctrl-C",
+        "Ctrl-C",
         "examples:",
         "exit codes:",
     ):
@@ -63,7 +63,7 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize(
     ("argv", "says"),
     [
-        (["cluster"], "required: action"),
+        (["cluster"], "required: ACTION"),
         (["cluster", "down"], "invalid choice: 'down'"),
         (["cluster", "up", "--node", "3"], "unrecognized arguments: --node 3"),
         (["cluster", "up", "--nodes", "three"], "invalid int value: 'three'"),

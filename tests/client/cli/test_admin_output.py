@@ -2,7 +2,7 @@
 
 import json
 
-from durable_streams_client.cli import output as text
+from durable_streams_client.cli import admin_output
 from tests.client.fake_admin import GIB, status
 
 # Tables, as people see them.
@@ -28,37 +28,37 @@ OUTDATED = "no leader was heard from: this is what the node that was asked knows
 
 
 def test_status() -> None:
-    assert text.status_text(status()) == STATUS
+    assert admin_output.status_text(status()) == STATUS
 
 
 def test_members() -> None:
-    assert text.members_text(status()) == MEMBERS
+    assert admin_output.members_text(status()) == MEMBERS
 
 
 def test_what_may_be_out_of_date_says_so() -> None:
-    assert text.members_text(status(current=False)) == f"{MEMBERS}\n{OUTDATED}"
+    assert admin_output.members_text(status(current=False)) == f"{MEMBERS}\n{OUTDATED}"
     said = status(current=False)
     said.leader = ""
-    assert text.status_text(said).startswith("cluster c-1, nobody leads, in term 7; 2 of 3 members answer\n")
-    assert f"\n\n{OUTDATED}n2 does not answer" in text.status_text(said)
+    assert admin_output.status_text(said).startswith("cluster c-1, nobody leads, in term 7; 2 of 3 members answer\n")
+    assert f"\n\n{OUTDATED}n2 does not answer" in admin_output.status_text(said)
 
 
 def test_a_node_that_drains_is_not_only_not_ready() -> None:
     said = status()
     said.members[2].report.draining = True
-    assert "  draining  " in text.status_text(said)
+    assert "  draining  " in admin_output.status_text(said)
 
 
 def test_what_a_node_says_does_not_move_the_cursor() -> None:
     said = status()
     said.members[0].report.version = "\x1b[2J"
     said.members[1].error = "no\nanswer"
-    assert text.status_text(said).count("\n") == STATUS.count("\n")
-    assert "\x1b" not in text.status_text(said)
+    assert admin_output.status_text(said).count("\n") == STATUS.count("\n")
+    assert "\x1b" not in admin_output.status_text(said)
 
 
 def test_status_for_programs() -> None:
-    said = json.loads(text.status_json(status()))
+    said = json.loads(admin_output.status_json(status()))
     leader, silent, learner = said.pop("members")
     assert said == {"cluster": "c-1", "leader": "n1", "term": 7, "current": True}
     assert leader == {

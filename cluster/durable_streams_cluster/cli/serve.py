@@ -1,0 +1,154 @@
+"""``durable-streams serve`` and ``config check``, and the setting flags that they share with ``gateway``."""
+
+import argparse
+import asyncio
+import os
+import sys
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TypeVar
+
+from durable_streams_client.cli.parser import CommandParser
+from durable_streams_cluster.cli.process import EXIT_OK, reports_config_errors, say, serve
+from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.config.node import Addresses, Config
+from durable_streams_cluster.config.schema import BY_KEY, ENV_PREFIX, SETTINGS, Setting, unknown_key
+
+EPILOG = """\
+Each setting can also be given as an environment variable (DURABLE_STREAMS_DATA_DIR=/data) or in the TOML file
+(data-dir = "/data"). A flag overrides the environment, which overrides the file. These settings have no flag:
+log.format (text, json) and log.level, as in DURABLE_STREAMS_LOG_FORMAT=json or [log] format = "json"; drain-timeout,
+the time that requests in flight get after SIGTERM (10s); traces = true, which enables OpenTelemetry; and [proxy], which
+configures the durable proxy (docs/proxy.md).
+Times: 500ms, 30s, 2m. Sizes: 16MiB, 1GB, or plain bytes. Port 0 selects a free port, which the ready line reports.
+
+exit codes: 0 clean, 1 a fault, 2 bad usage or configuration, or a locked data directory
+"""
+_SERVE_EXAMPLES = """\
+examples:
+  durable-streams serve
+  durable-streams serve --data-dir /var/lib/durable-streams --http 127.0.0.1:8080
+  durable-streams serve --in-memory --http 127.0.0.1:0
+  durable-streams serve --http 0.0.0.0:4437 --allow-unauthenticated     # inside a container
+
+"""
+_CHECK_EXAMPLES = """\
+examples:
+  durable-streams config check --config node.toml
+  durable-streams config check --http 0.0.0.0:4437 --allow-unauthenticated > node.toml
+
+"""
+
+
+Loaded = TypeVar("Loaded")
+
+
+def configure_serve(parser: CommandParser) -> None:
+    """Define ``serve``."""
+    parser.define(_serve, "Run a node: store streams and serve them.", _SERVE_EXAMPLES + EPILOG)
+    add_settings(parser, SETTINGS)
+
+
+def configure_check(parser: CommandParser) -> None:
+    """Define ``config check``."""
+    description = "Print the effective configuration as TOML, with the source of each value."
+    parser.define(_check, description, _CHECK_EXAMPLES + EPILOG)
+    add_settings(parser, SETTINGS)
+
+
+def load_node_config(parser: CommandParser, argv: Sequence[str], environ: Mapping[str, str]) -> Config:
+    """Build a node's configuration from the flags, the environment and the file. Raises ConfigError."""
+    return load(parse_strictly(parser, argv, BY_KEY), environ, BY_KEY, Config.load)
+
+
+@reports_config_errors
+def _check(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
+    config = load_node_config(parser, argv, environ)
+    for warning in config.warnings:
+        say(warning, EXIT_OK)
+    sys.stdout.write(config.to_toml())
+    return EXIT_OK
+
+
+@reports_config_errors
+def _serve(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
+    config = load_node_config(parser, argv, environ)
+    # gRPC's C core logs to standard error, ignoring the log format. This must be set before gRPC is imported.
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+    # Not at the top, because `config check` works in the base install. Not inside `serve`, which would report a
+    # missing package as a fault instead of suggesting the extra.
+    from durable_streams_cluster.server.node import run_node
+
+    async def main(limits: Limits, stopping: asyncio.Event, on_ready: Callable[[str], None]) -> None:
+        fitting = replace(config, limits=limits)
+        await run_node(fitting, stopping, lambda addresses: on_ready(ready_line(fitting, addresses)))
+
+    service = "durable-streams" if config.traces else ""
+    return serve(config.log, config.warnings, config.limits, main, stores=not config.in_memory, traced_as=service)
+
+
+def parse_strictly(
+    parser: argparse.ArgumentParser, argv: Sequence[str], known: Mapping[str, Setting]
+) -> argparse.Namespace:
+    """Parse the arguments. For an unknown flag, raise ConfigError and suggest the closest ``known`` setting."""
+    options, unknown = parser.parse_known_args(argv)
+    for argument in unknown:
+        flag = argument.partition("=")[0]
+        if flag.startswith("--"):
+            if (setting := known.get(flag[2:])) is not None:
+                raise ConfigError(f"flag {flag}: give it as {setting.env} in the environment, or in the file")
+            unknown_key(flag[2:], f"flag {flag}", [key for key, setting in known.items() if setting.flag])
+        raise ConfigError(f"unexpected argument {argument!r}")
+    return options
+
+
+def add_settings(parser: argparse.ArgumentParser, settings: Sequence[Setting]) -> None:
+    """Add ``--config``, and a flag for each setting that has one."""
+    parser.add_argument("--config", metavar="FILE", help="TOML file with the settings below")
+    groups: dict[str, argparse._ArgumentGroup] = {}
+    for setting in settings:
+        if not setting.flag:
+            continue
+        if setting.group not in groups:
+            groups[setting.group] = parser.add_argument_group(setting.group)
+        default = f" (default {setting.default})" if setting.default not in ("", "false") else ""
+        text = (setting.help + default).replace("%", "%%")
+        flag = f"--{setting.key}"
+        if setting.kind == "switch":
+            groups[setting.group].add_argument(
+                flag, action="store_const", const="true", dest=setting.key, default=None, help=text
+            )
+        else:
+            groups[setting.group].add_argument(flag, metavar=setting.metavar, dest=setting.key, help=text)
+
+
+def load(
+    options: argparse.Namespace,
+    environ: Mapping[str, str],
+    known: Collection[str],
+    read: Callable[[Mapping[str, str], Mapping[str, str], str | None, str], Loaded],
+) -> Loaded:
+    """Read the configuration file, if any, and build a configuration with ``read``. Raises ConfigError."""
+    flags = {key: value for key, value in vars(options).items() if key in known and value is not None}
+    path, source = options.config, "flag --config"
+    if path is None and environ.get(ENV_PREFIX + "CONFIG"):
+        path, source = environ[ENV_PREFIX + "CONFIG"], f"environment {ENV_PREFIX}CONFIG"
+    if path is None:
+        return read(flags, environ, None, "")
+    try:
+        text = Path(path).read_text(encoding="utf-8")
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{source}: cannot read {path}: {error}") from error
+    return read(flags, environ, text, path)
+
+
+def ready_line(config: Config, addresses: Addresses) -> str:
+    """Return the line that announces readiness. ``data=`` comes last because its value may contain spaces."""
+    words = ["ready"]
+    for name in ("http", "grpc", "peer", "ops"):
+        address = getattr(addresses, name)
+        if address is not None:
+            words.append(f"{name}={address}")
+    return " ".join([*words, f"node={config.node}", f"data={':memory:' if config.in_memory else config.data_dir}"])
