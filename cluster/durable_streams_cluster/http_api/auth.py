@@ -52,10 +52,6 @@ class Visitors:
         if self._guard is not None:
             who.spend(self._clock.steady_ms, requests=requests, appended=appended)
 
-    def still(self, who: Principal) -> bool:
-        """Whether this is still to be believed."""
-        return self._guard is None or who.holds(self._clock.wall_ms())
-
 
 def shown(scope: Mapping[str, Any], headers: Headers) -> Shown:
     """What a request shows of who sent it. Raises BadRequest: it is not understood."""

@@ -10,15 +10,12 @@ The short way of small appends and of reads that are not live (``direct``), and 
 import asyncio
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeGuard
-
-from msgspec.structs import replace
+from typing import Any, Protocol, TypeGuard
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import Told, outcome
 from durable_streams_cluster.api.interface import Page, ReadRejected, Streams
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
@@ -48,10 +45,6 @@ class Direct(Protocol):
         """The whole body."""
         ...
 
-    memo: Any
-    """What the application made of the head: None, or what it put here when a request of this connection had the same
-    head but for the length of the body and the number of the producer."""
-
     def answer(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
         """Send the whole response, framed by its headers; nothing happens when the client left."""
         ...
@@ -75,20 +68,6 @@ class Beginner(Protocol):
 
 DECODED_HERE = 256 * 1024
 """Bytes of a body that are decoded on the loop; a larger one is in a thread."""
-
-
-class _Reading(NamedTuple):
-    """What the head of a GET means (``direct.Direct.memo``)."""
-
-    path: str
-    asked: ReadRequest
-
-
-class _Appending(NamedTuple):
-    """The same of a POST: one like it."""
-
-    who: Principal
-    before: Append
 
 
 class ShortWay:
@@ -118,24 +97,32 @@ class ShortWay:
         """Reads that wait."""
 
     def begin(self, request: Direct) -> bool:
-        """See ``direct.Beginner``."""
-        memo = request.memo
-        if type(memo) is _Reading or (memo is None and request.scope["method"] == "GET"):
-            return self._begin_read(request)
-        return self._begin_append(request)
+        """Handle the request if it qualifies; see :class:`FastPathHandler`."""
+        scope = request.scope
+        path = self._paths.get(scope["raw_path"])
+        if path is None:
+            return False
+        method = scope["method"]
+        if method == "POST":
+            return self._begin_append(request, scope, path)
+        return method == "GET" and self._begin_read(request, scope, path)
 
     # ------------------------------------------------------------------------------------------------------- appends
 
-    def _begin_append(self, request: Direct) -> bool:
+    def _begin_append(self, request: Direct, scope: Mapping[str, Any], path: str) -> bool:
         body = bytes(request.body)
         if len(body) > self._at_once:
             return False
         try:
-            command = self._decoded(request, body)
+            headers = h.index(scope["headers"])
+            principal = self._visitors.known(scope, headers)
+            if principal is None:
+                return False  # Not cached, and authentication may have to wait.
+            principal.check("append", path)
+            command = requests.decode_append(path, headers, body, self._limits)
+            self._visitors.spend(principal, requests=1, appended=len(body))
         except (BadRequest, ClusterError):
-            return False  # There it is told what is wrong with it.
-        if command is None:
-            return False
+            return False  # The ASGI path reports the error.
         told = partial(self._answer_append, request, command, len(body))
         try:
             answer = self._streams.append(command)
@@ -144,26 +131,6 @@ class ShortWay:
         else:
             answer.then(told)
         return True
-
-    def _decoded(self, request: Direct, body: bytes) -> Append | None:
-        memo = request.memo
-        if memo is not None and self._visitors.still(memo.who):
-            self._visitors.spend(memo.who, requests=1, appended=len(body))
-            return requests.decode_again(memo.before, body)
-        scope = request.scope
-        path = self._paths.get(scope["raw_path"])
-        if scope["method"] != "POST" or path is None:
-            return None
-        headers = h.index(scope["headers"])
-        who = self._visitors.known(scope, headers)
-        if who is None:
-            return None  # To find out may take longer.
-        who.check("append", path)
-        command = requests.decode_append(path, headers, body, self._limits)
-        self._visitors.spend(who, requests=1, appended=len(body))
-        if command.body and command.producer is None:
-            request.memo = _Appending(who, replace(command, body=b""))
-        return command
 
     def _answer_append(self, request: Direct, command: Append, size: int, told: Told) -> None:
         if type(told) is Appended and not told.closed and told.producer_seq is None and command.if_match is None:
@@ -195,16 +162,20 @@ class ShortWay:
 
     # --------------------------------------------------------------------------------------------------------- reads
 
-    def _begin_read(self, request: Direct) -> bool:
-        reading: Any = request.memo
-        if reading is None or not self._visitors.still(reading.asked.who):
-            reading = self._meant(request.scope)
-        if reading is None:
-            return False
-        request.memo = reading
-        path, asked = reading
+    def _begin_read(self, request: Direct, scope: Mapping[str, Any], path: str) -> bool:
         try:
-            self._visitors.spend(asked.who, requests=1)
+            headers = h.index(scope["headers"])
+            principal = self._visitors.known(scope, headers)
+            if principal is None:
+                return False  # Not cached, and authentication may have to wait.
+            principal.check("read", path)
+            asked = requests.decode_read(scope["query_string"], headers, principal)
+        except (BadRequest, ClusterError):
+            return False  # The ASGI path reports the error.
+        if asked.live is not Live.NO or asked.view is not None:
+            return False
+        try:
+            self._visitors.spend(principal, requests=1)
             told = self._streams.read_now(path, asked.at, self._budget.page_bytes())
             response = None if told is None or _is_large(told) else self._page(told, asked)
         except Exception as error:
@@ -213,29 +184,12 @@ class ShortWay:
         if response is not None:
             self._answer(request, "GET", response)
             return True
-        waiting = asyncio.ensure_future(self._read_and_answer(request, reading))
-        self._waiting.add(waiting)
-        waiting.add_done_callback(self._waiting.discard)
+        task = asyncio.ensure_future(self._read_and_answer(request, path, asked))
+        self._waiting.add(task)
+        task.add_done_callback(self._waiting.discard)
         return True
 
-    def _meant(self, scope: Mapping[str, Any]) -> _Reading | None:
-        """What a GET means, if it may go the short way."""
-        path = self._paths.get(scope["raw_path"])
-        if path is None:
-            return None
-        try:
-            headers = h.index(scope["headers"])
-            who = self._visitors.known(scope, headers)
-            if who is None:
-                return None  # To find out may take longer.
-            who.check("read", path)
-            asked = requests.decode_read(scope["query_string"], headers, who)
-        except (BadRequest, ClusterError):
-            return None  # There it is told what is wrong with it.
-        return _Reading(path, asked) if asked.live is Live.NO and asked.view is None else None
-
-    async def _read_and_answer(self, request: Direct, reading: _Reading) -> None:
-        path, asked = reading
+    async def _read_and_answer(self, request: Direct, path: str, asked: ReadRequest) -> None:
         try:
             self._answer(request, "GET", await self.read(path, asked))
         except Exception as error:

@@ -141,18 +141,6 @@ def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> A
     return validation.one_condition(append, "If-Match", "the producer headers")
 
 
-def decode_again(before: Append, body: bytes) -> Append:
-    """Another append with the headers of ``before``, which had a body and no producer.
-
-    Raises:
-        BadRequest: ``body`` is not such a one; ``decode_append`` has the word.
-
-    """
-    assert before.content_type is not None
-    record = validation.appended(body, before.content_type)
-    return Append(before.path, before.content_type, record, before.close, before.stream_seq, None, before.if_match)
-
-
 def decode_read(query: bytes, headers: Headers, who: Principal = ANYONE) -> ReadRequest:
     """GET (PROTOCOL 5.6-5.8), by ``who``. Parameters that are not the protocol's are left alone."""
     given: dict[str, str] = {}

@@ -75,14 +75,6 @@ class _Answered:
     def body(self) -> bytes | bytearray:
         return self._request.body
 
-    @property
-    def memo(self) -> Any:
-        return self._request.memo
-
-    @memo.setter
-    def memo(self, memo: Any) -> None:
-        self._request.memo = memo
-
     def answer(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
         self._request.answer(status, headers, body)
         _note(self._span, status)

@@ -32,7 +32,7 @@ from durable_streams_cluster.http_api.auth import NAMES, names_of
 from durable_streams_cluster.http_api.fast_path import Beginner
 from durable_streams_cluster.http_api.responses import problem
 from durable_streams_cluster.http_server.cycle import Exchange, Outlet
-from durable_streams_cluster.http_server.request_head import Again, Recall, is_host, scope_of, without_upgrade
+from durable_streams_cluster.http_server.request_head import is_host, scope_of, without_upgrade
 
 
 def _refusal(status: int, code: str, message: str) -> bytes:
@@ -150,8 +150,7 @@ class Connection(HttpToolsProtocol):
     head, response complete, refusal), for the sweep. ``answering``: the exchange whose turn it is; uvicorn's ``cycle``
     is the one being received, which with pipelined requests is a later one. ``fresh``: an exchange that the application
     has not seen; it begins when the read is parsed, and with it perhaps the body. ``good_host``: the last Host that was
-    found to be one; most connections only ever send that. ``recall``: the head of the last request; the parser is not
-    asked when it comes again.
+    found to be one; most connections only ever send that.
     """
 
     server_state: SharedState
@@ -171,7 +170,6 @@ class Connection(HttpToolsProtocol):
         self.answering: Exchange | None = None
         self.fresh: Exchange | None = None
         self.beginner: Beginner | None = self.app if hasattr(self.app, "begin") else None
-        self.recall = Recall()
         self.refused = False
         self.upgrade = False
         self.queued_headers = 0
@@ -215,10 +213,6 @@ class Connection(HttpToolsProtocol):
         """Feed the parser."""
         if self.in_head and not self.unparsed:
             self.since_ms = self.server_state.now_ms
-        if not self.busy and (again := self.recall.again(data)) is not None:
-            self._take_again(*again)
-            return
-        self.recall.begin_read()
         self.unparsed += len(data)
         if self.unparsed > self.max_head and (self.in_head or self.refused):
             self._feed_long(data)
@@ -245,7 +239,6 @@ class Connection(HttpToolsProtocol):
 
     def on_message_begin(self) -> None:
         """Begin a head; the scope is made when it is complete."""
-        self.recall.between = False
         self.url = b""
         self.expect_100_continue = False
         self.headers = []
@@ -284,8 +277,14 @@ class Connection(HttpToolsProtocol):
         scope = scope_of(parser.get_method(), self.url, version, headers)
         scope["server"], scope["client"], scope["scheme"] = self.server, self.client, self.scheme
         scope[NAMES] = self.names
-        self.cycle = exchange = self._exchange(
-            cast("HTTPScope", scope), may_stay=version != "1.0" and parser.should_keep_alive()
+        self.cycle = exchange = Exchange(
+            cast("HTTPScope", scope),
+            self.transport,
+            self.flow,
+            self.on_response_complete,
+            self.server_state,
+            keep_alive=version != "1.0" and parser.should_keep_alive() and not self.server_state.draining,
+            expect_100_continue=self.expect_100_continue,
         )
         self.in_head = False
         self.unparsed = 0
@@ -315,7 +314,7 @@ class Connection(HttpToolsProtocol):
         if not self.cycle.response_complete:
             self.cycle.more_body = False
             self.cycle.notify()
-        self.in_head = self.recall.between = True
+        self.in_head = True
         self.unparsed = 0
         self.url = b""
         if self.cycle.response_complete and not self.cycle.keep_alive:
@@ -405,25 +404,6 @@ class Connection(HttpToolsProtocol):
 
     # --- Parts.
 
-    def _exchange(self, scope: HTTPScope | Again, *, may_stay: bool) -> Exchange:
-        return Exchange(
-            scope,
-            self.transport,
-            self.flow,
-            self.on_response_complete,
-            self.server_state,
-            keep_alive=may_stay and not self.server_state.draining,
-            expect_100_continue=self.expect_100_continue,
-        )
-
-    def _take_again(self, again: Again, body: bytes) -> None:
-        """Take a request whose head is that of the last one."""
-        self.cycle = self.answering = exchange = self._exchange(again, may_stay=True)
-        exchange.memo = again.head.memo
-        exchange.body += body
-        exchange.more_body = False
-        self._begin(exchange)
-
     def _begin(self, exchange: Exchange) -> None:
         if exchange.disconnected or self.transport.is_closing():
             return  # What follows its head was refused, or what was before it is the last.
@@ -431,8 +411,6 @@ class Connection(HttpToolsProtocol):
         short = self.beginner if not exchange.more_body and not self.flow.write_paused else None
         if short is None or not short.begin(exchange):
             self._start_asgi_task(exchange, self.app)
-        else:
-            self.recall.note(exchange.memo)
 
     def _close(self) -> None:
         """Close, when what was answered has left."""
@@ -453,14 +431,11 @@ class Connection(HttpToolsProtocol):
             raise _RefusedError(400)
 
     def _feed(self, data: bytes | memoryview) -> None:
-        self.recall.forget()
         rest = data
         while rest and not self.refused:
             rest = self._parse(rest)
         if self.fresh is not None:
             exchange, self.fresh = self.fresh, None
-            if exchange.keep_alive and not exchange.more_body and type(data) is bytes:
-                self.recall.learn(data, cast("dict[str, Any]", exchange.scope), len(exchange.body))
             self._begin(exchange)
 
     def _parse(self, data: bytes | memoryview) -> bytes:
@@ -513,7 +488,6 @@ class Connection(HttpToolsProtocol):
         line = b"%s %s HTTP/%s" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())
         self.upgrade = False
         self.unparsed = len(rest)
-        self.recall.pass_over()
         self.parser = httptools.HttpRequestParser(self)
         self.parser.set_dangerous_leniencies(lenient_data_after_close=True)
         return without_upgrade(line, self.headers) + rest

@@ -17,7 +17,6 @@ import logging
 import re
 from collections.abc import Callable, Iterable, Sequence
 from random import SystemRandom
-from typing import Any, cast
 
 from uvicorn._types import ASGI3Application, ASGISendEvent, HTTPScope
 from uvicorn.protocols.http.flow_control import FlowControl
@@ -27,7 +26,6 @@ from durable_streams_cluster.http_api.extensions import BrokenOff
 from durable_streams_cluster.http_api.fanout import offering
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.responses import acknowledged
-from durable_streams_cluster.http_server.request_head import Again
 from durable_streams_cluster.streams.offsets import Offset
 
 
@@ -90,7 +88,7 @@ class Exchange(RequestResponseCycle):
 
     def __init__(
         self,
-        scope: HTTPScope | Again,
+        scope: HTTPScope,
         transport: asyncio.Transport,
         flow: FlowControl,
         on_response: Callable[[], None],
@@ -100,13 +98,8 @@ class Exchange(RequestResponseCycle):
         expect_100_continue: bool,
     ) -> None:
         # Not uvicorn's constructor: it has as much again for its own send.
-        self._scope = scope
-        if isinstance(scope, Again):
-            self.method, self.is_1_0 = scope.head.method, False
-        else:
-            self.method, self.is_1_0 = scope["method"], scope["http_version"] == "1.0"
-        self.memo: Any = None
-        """See ``Direct``."""
+        self.scope = scope
+        self.method, self.is_1_0 = scope["method"], scope["http_version"] == "1.0"
         self.transport = transport
         self.flow = flow
         self.on_response = on_response
@@ -127,13 +120,6 @@ class Exchange(RequestResponseCycle):
         """Who sent the head waits to be asked for the body (``100-continue``), and got the answer in place of that."""
         self.bodiless = False
         """The response ends with its head, whatever length that tells (RFC 9110 6.4.1)."""
-
-    @property
-    def scope(self) -> HTTPScope:  # type: ignore[override]
-        """As of ASGI; the application may change it."""
-        if isinstance(self._scope, Again):
-            self._scope = cast("HTTPScope", self._scope.scope())
-        return self._scope
 
     @property
     def message_event(self) -> asyncio.Event:  # type: ignore[override]

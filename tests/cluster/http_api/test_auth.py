@@ -202,9 +202,7 @@ def test_limits_are_kept() -> None:
     simulate(main)
 
 
-def test_the_short_way_knows_who_asks_and_looks_again_when_that_changes() -> None:
-    """A connection's requests that are alike are decoded once: who sent them must still be known."""
-
+def test_fast_path_requires_a_principal_cached_under_the_current_policy() -> None:
     async def main() -> None:
         it = await guarded()
         exchange = asgi.parse("POST /v1/stream/chats/1" + TEXT)
@@ -217,7 +215,6 @@ def test_the_short_way_knows_who_asks_and_looks_again_when_that_changes() -> Non
             assert it.app.begin(direct)
             await settle()
             assert direct.statuses.pop() == 204
-        assert direct.memo is not None
         it.guard.adopt(parse(POLICY))
         assert not it.app.begin(direct)
         await it.ask("GET /v1/stream/chats/1\n\n", "append:chats/1")
@@ -229,10 +226,10 @@ def test_the_short_way_knows_who_asks_and_looks_again_when_that_changes() -> Non
 
 
 class Small:
-    """See ``direct.Direct``."""
+    """A ``FastRequest`` that records its response statuses."""
 
     def __init__(self, exchange: Exchange) -> None:
-        self.scope, self.body, self.memo = exchange.scope(), b"x", None
+        self.scope, self.body = exchange.scope(), b"x"
         self.statuses: list[int] = []
 
     def answer(self, status: int, *_: object) -> None:

@@ -132,16 +132,6 @@ async def test_what_is_known_at_once_has_no_task_and_is_counted() -> None:
 
 
 @run
-async def test_a_head_that_comes_again_reads_again() -> None:
-    async with served() as world:
-        client = await world.connect()
-        for bodies in ([b"one"], [b"one", b"two"], []):
-            world.streams.told = page(*bodies)
-            assert (await answer(client, get()))[2] == b"".join(bodies)
-        assert world.streams.asked == [From.START] * 3
-
-
-@run
 async def test_one_that_waits_holds_up_nobody_and_answers_in_its_order() -> None:
     async with served() as world:
         world.streams.knows, world.streams.held = False, asyncio.Event()

@@ -24,6 +24,12 @@ def test_a_connection_that_ended_is_forgotten_at_once(request_: bytes) -> None:
     @run
     async def test() -> None:
         async with EmbeddedNode(None) as node, serving(node.asgi, Limits()) as world:
+
+            def is_retained() -> bool:
+                # Earlier tests can retain connections of other servers, for example through a captured traceback.
+                state = world.server.state
+                return any(isinstance(each, Connection) and each.server_state is state for each in gc.get_objects())
+
             client = await world.connect()
             client.send(PUT)
             assert await client.status() == 201
@@ -32,8 +38,9 @@ def test_a_connection_that_ended_is_forgotten_at_once(request_: bytes) -> None:
             gc.collect()
             gc.disable()
             try:
+                assert is_retained()
                 client.writer.close()
-                await until(lambda: not [each for each in gc.get_objects() if isinstance(each, Connection)])
+                await until(lambda: not is_retained())
             finally:
                 gc.enable()
 
