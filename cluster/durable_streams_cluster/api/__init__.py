@@ -1,1 +1,13 @@
-"""The api package."""
+"""The protocol-independent stream service interface, shared by the HTTP and gRPC APIs.
+
+A node implements it in ``service``, and a standalone gateway in ``gateway``.
+
+Modules:
+    interface: The ``Streams`` protocol and its result types.
+    validation: Request rules that apply to both HTTP and gRPC.
+    future: The pending outcome of a write.
+    watch: Waiting for a stream to change.
+    backpressure: The memory budget for unsent responses.
+
+May depend on ``streams`` and the packages below it.
+"""

@@ -1,4 +1,4 @@
-"""The one door to streams: for the HTTP gateway, gRPC and tests. Served here (``runtime.service``) or elsewhere.
+"""The one door to streams: for the HTTP gateway, gRPC and tests. Served here (``service``) or elsewhere.
 
 Writes answer with the replicated ``Outcome``, rejections included; reads with a page or a rejection. What this node
 cannot do now is a ``ClusterError``.
@@ -62,8 +62,8 @@ class Page(msgspec.Struct):
     after_cr: bool = False
     """Of text: the page begins with a line feed, right behind a carriage return: one line end in two appends."""
     eras: tuple[Offset, ...] = ()
-    """Of JSON whose readers over HTTP are told where events of Durable State are (``gateway.marking``): where each
-    generation of offsets begins that an append here has."""
+    """Of JSON whose readers over HTTP are told where events of Durable State are (``http_api.event_offsets``): where
+    each generation of offsets begins that an append here has."""
 
     compacted: int = 0
     """Bytes; before this place of the stream, changes may be left out that later ones made void (``compaction``)."""
@@ -130,7 +130,7 @@ class Control(msgspec.Struct, frozen=True):
     url: str
     """What URLs of streams begin with for who asks: ``https://HOST/v1/stream``."""
     may: tuple[str, ...]
-    """What he was granted (``access.grants``)."""
+    """What he was granted (``auth.scopes``)."""
     owner: str | None
     """Whose a subscription is that he makes."""
     by: str

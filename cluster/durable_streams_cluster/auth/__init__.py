@@ -1,1 +1,12 @@
-"""Who is asking, and what they may do: the same over HTTP and gRPC."""
+"""Authentication, authorization and per-principal limits, shared by the HTTP and gRPC APIs.
+
+Modules:
+    authenticator: Resolves credentials to a principal and caches the result. Start here.
+    principal: An authenticated caller and its permission checks.
+    scopes: Parsing and matching of permissions.
+    policy, reloader: The contents of ``auth-file``, reloaded when it changes.
+    jwt_verifier, jwks: JWT verification, and the cache of issuers' public keys.
+    rate_limit: Request, byte and live-read limits per principal.
+
+May depend on ``api`` and the packages below it.
+"""

@@ -70,7 +70,7 @@ class AuthFile:
         self.problem = problem
 
     async def _load(self, where: str) -> bytes:
-        """Keys of an issuer: see ``keys.Read``."""
+        """Keys of an issuer: see ``jwks.Read``."""
         if is_url(where):
             return await asyncio.to_thread(_ask, where, self._clock)
         return await asyncio.to_thread(_read, self._path.parent / where, MOST_KEYS_BYTES)

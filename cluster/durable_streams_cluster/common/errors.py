@@ -76,7 +76,7 @@ class Unauthenticated(ClusterError):
 
 
 class Forbidden(ClusterError):
-    """Who asks may not do that; ``needed`` is the grant that it takes (``access.grants``)."""
+    """Who asks may not do that; ``needed`` is the grant that it takes (``auth.scopes``)."""
 
     def __init__(self, message: str, needed: str) -> None:
         super().__init__(message)

@@ -43,13 +43,13 @@ class GatewayConfig:
     origins: frozenset[bytes] | None
     """Whose web pages may read answers; None: those of all."""
     auth_file: str | None
-    """Says who may do what (``access.policy``)."""
+    """Says who may do what (``auth.policy``)."""
     tls: TlsFiles | None
     """Of its listeners; and what it shows to nodes that want a certificate."""
     target_ca: str | None
     """Who vouches for the nodes; None: TLS is not spoken with them."""
     traces: bool
-    """Whether spans are made of requests (``observe.spans``)."""
+    """Whether spans are made of requests (``telemetry.otel``)."""
     log: LogConfig
     limits: Limits
     proxy: ProxyConfig

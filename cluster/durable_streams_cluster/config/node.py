@@ -100,14 +100,14 @@ class Config:
     initial_cluster: tuple[Member, ...]
     join: tuple[Address, ...]
     auth_file: str | None
-    """Says who may do what (``access.policy``)."""
+    """Says who may do what (``auth.policy``)."""
     tls: TlsFiles | None
     """Of the listeners for clients, and for operators."""
     peer_tls: TlsFiles | None
     """Of nodes among themselves."""
     allow_unauthenticated: bool
     traces: bool
-    """Whether spans are made of requests and writes (``observe.spans``)."""
+    """Whether spans are made of requests and writes (``telemetry.otel``)."""
     log: LogConfig
     limits: Limits
     policies: Policies

@@ -143,7 +143,7 @@ def write_policies(tables: Mapping[str, Mapping[str, object]]) -> str:
 
 
 def _prefix(written: str) -> str:
-    """The beginning of paths that is meant: paths as ``gateway.paths`` makes them, so that each prefix fits some."""
+    """The beginning of paths that is meant: paths as ``http_api.paths`` makes them, so that each prefix fits some."""
     if not written or "=" in written:
         raise ValueError(
             f"{written!r} is no prefix: write PREFIX RULE=VALUE, as in logs/ retain-age=7d; * is every path"

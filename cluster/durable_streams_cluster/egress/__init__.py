@@ -1,1 +1,9 @@
-"""The egress package."""
+"""Outbound HTTP, used by the proxy and by webhooks.
+
+Modules:
+    allowlist: URL patterns that restrict which servers may be contacted (pure).
+    client: The HTTP client. No other module imports aiohttp.
+    headers: Which headers are forwarded in each direction (pure).
+
+May depend only on ``common``.
+"""

@@ -1,6 +1,6 @@
 """Requests of the service ``Streams`` as commands, and what came of them as replies (streams.proto). Pure.
 
-A request that breaks a rule raises ``asked.BadRequest``.
+A request that breaks a rule raises ``validation.BadRequest``.
 """
 
 from durable_streams_cluster.api import validation
@@ -42,7 +42,7 @@ def owner_of(request: pb.CreateRequest) -> str:
 def create_of(
     request: pb.CreateRequest, fork: Fork | None, source_type: str | None, owner: str | None, limits: Limits
 ) -> Create:
-    """PROTOCOL 5.1. ``source_type``, ``owner``: see ``gateway.codec.decode_create``."""
+    """PROTOCOL 5.1. ``source_type``, ``owner``: see ``http_api.requests.decode_create``."""
     validation.fits(len(request.body), limits)
     ttl_s = validation.ttl(request.ttl_s, "ttl_s") if request.HasField("ttl_s") else None
     end_ms = (

@@ -1,7 +1,15 @@
-"""The HTTP chapter: requests and responses as values, and the two loops that wait.
+"""The Durable Streams protocol as an ASGI application, on top of any ``api.interface.Streams``.
 
-Pure, in the order of a request: ``paths`` (which stream), ``headers`` (strict parsers), ``codec`` (request to command
-or read), ``status`` (outcome to response), ``caching`` (ETag, Cache-Control, cursor), ``sse`` (frames). ``app`` is the
-ASGI application: it decodes, calls ``api.Streams``, encodes, and waits for long-polls and SSE. ``serve`` binds it to
-the HTTP server and is the only module that knows which one.
+Modules:
+    app: Routing and request handling. Start here.
+    fast_path: Small appends and catch-up reads without an ASGI task.
+    live, fanout: Long-poll and SSE reads, and shared delivery to the readers at a stream's tail.
+    auth: Credentials of a request and their principal.
+    paths, headers, requests: Decoding of requests into commands and reads (pure).
+    responses, caching, sse, event_offsets, pages: Encoding of outcomes and pages (pure, except ``PageRenderer``).
+    extensions: The interface through which features add routes.
+    mount: The application that a host program mounts for an embedded node.
+    tracing: A wrapper that records a span per request.
+
+May depend on ``auth``, ``api`` and the packages below them. It knows neither the HTTP server nor any feature.
 """

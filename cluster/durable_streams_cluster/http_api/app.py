@@ -1,4 +1,4 @@
-"""The ASGI application: decode, call ``api.Streams``, encode; and the two loops that wait (PROTOCOL 5.7, 5.8)."""
+"""The ASGI application: routes and decodes a request, calls ``Streams``, and encodes the outcome."""
 
 import asyncio
 import logging
@@ -8,7 +8,7 @@ from random import Random
 from typing import Any, TypeVar, cast
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
-from durable_streams_cluster.api import validation as asked
+from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Described, Streams, type_of_fork
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
@@ -20,9 +20,9 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.http_api import caching, fanout, pages, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
-from durable_streams_cluster.http_api.auth import Visitors
+from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.http_api.extensions import HttpExtension, Request
-from durable_streams_cluster.http_api.fast_path import DECODED_HERE, ShortWay
+from durable_streams_cluster.http_api.fast_path import INLINE_DECODE_BYTES, FastPath
 from durable_streams_cluster.http_api.headers import COMMON, Headers
 from durable_streams_cluster.http_api.live import LiveReads
 from durable_streams_cluster.http_api.requests import Live, ReadRequest
@@ -96,12 +96,14 @@ class GatewayApp:
         """Bytes of request bodies held while they arrive."""
         self._public_url = None if public_url is None else public_url.encode()
         self.budget = budget
-        visitors = self.visitors = Visitors(authenticator, clock)
-        self._short = ShortWay(streams, self.budget, limits, clock, metrics, self._paths, visitors)
-        self.begin = self._short.begin
-        """See ``direct.Beginner``."""
+        auth = self.auth = HttpAuthenticator(authenticator, clock)
+        self._fast_path = FastPath(
+            streams=streams, budget=budget, limits=limits, clock=clock, metrics=metrics, paths=self._paths, auth=auth
+        )
+        self.begin = self._fast_path.begin
+        """Implements ``FastPathHandler``."""
         self.live = LiveReads(streams, self.budget, limits, clock, rng, metrics)
-        visitors.on_change(self.live.judge_again)
+        auth.on_change(self.live.reauthenticate)
         routes = [extension(self) for extension in extensions]
         self._apis = {prefix: api for each in routes for prefix, api in each.apis.items()}
         self._views = {name: view for each in routes for name, view in each.views.items()}
@@ -168,9 +170,9 @@ class GatewayApp:
                 return _not_allowed()
 
     async def who(self, scope: Mapping[str, Any], headers: Headers) -> Principal:
-        """See ``apis.Gateway``. Before anything is looked at: what is there is not for everybody."""
-        who = await self.visitors.identify(scope, headers)
-        self.visitors.spend(who, requests=1)
+        """Authenticate and charge one request. Call it first: even a stream's existence is access-controlled."""
+        who = await self.auth.identify(scope, headers)
+        self.auth.spend(who, requests=1)
         return who
 
     async def _elsewhere(
@@ -219,7 +221,7 @@ class GatewayApp:
             outcome = await self._streams.append(command)
         except ClusterError as error:
             return responses.refused_append(error, command)
-        return self._short.appended(outcome, command, len(body))
+        return self._fast_path.appended(outcome, command, len(body))
 
     async def _create(
         self, path: str, headers: Headers, receive: Receive, root: bytes, location: bytes, who: Principal
@@ -236,7 +238,7 @@ class GatewayApp:
 
     async def _decoded(self, decode: Callable[..., T], body: bytes, *args: object) -> T:
         """Decode here, or in a thread what is large: other requests go on between two slices of it."""
-        if len(body) <= DECODED_HERE:
+        if len(body) <= INLINE_DECODE_BYTES:
             return decode(*args)
         # A thread is waited for, so bodies could gather before it: they count as long as they are held here.
         self._hold(len(body))
@@ -262,16 +264,16 @@ class GatewayApp:
         return None if found.is_json else responses.type_mismatch(found.content_type, producer)
 
     async def body(self, headers: Headers, receive: Receive, who: Principal | None = None) -> bytes:
-        """See ``apis.Gateway``: chunked or not, bounded in bytes, in time, and in what all requests hold together."""
+        """Read the whole body, within the size limit, the timeout and the limit on all buffered bodies."""
         body = await self._body(headers, receive)
         if who is not None:
-            self.visitors.spend(who, appended=len(body))
+            self.auth.spend(who, appended=len(body))
         return body
 
     async def _body(self, headers: Headers, receive: Receive) -> bytes:
         declared = headers.get(b"content-length")
         if declared is not None:
-            asked.fits(int(declared), self._limits)
+            validation.fits(int(declared), self._limits)
         # Most bodies came with their head. A time limit costs a tenth of an append: it is for those that are awaited.
         coming = receive().__await__()
         waits_for = message = None
@@ -281,7 +283,7 @@ class GatewayApp:
             message = cast("Message", come.value)
             if not message.get("more_body", False) and message["type"] == "http.request":
                 whole: bytes = message.get("body", b"")
-                asked.fits(len(whole), self._limits)
+                validation.fits(len(whole), self._limits)
                 return whole
         chunks = []
         held = 0
@@ -293,7 +295,7 @@ class GatewayApp:
                     chunk: bytes = message.get("body", b"")
                     self._hold(len(chunk))
                     held += len(chunk)
-                    asked.fits(held, self._limits)
+                    validation.fits(held, self._limits)
                     chunks.append(chunk)
                     if message["type"] != "http.request" or not message.get("more_body", False):
                         break
@@ -316,17 +318,17 @@ class GatewayApp:
 
     @property
     def asks_who(self) -> bool:
-        """See ``apis.Gateway``."""
-        return self.visitors.guarded
+        """Whether authentication is enabled."""
+        return self.auth.guarded
 
     async def check_proxy(self, token: str | None) -> str | None:
-        """See ``apis.Gateway``."""
-        who = await self.visitors.of_token(token)
+        """Authorize a token for proxying, and return the owner of the streams that it creates."""
+        who = await self.auth.of_token(token)
         who.check_proxy()
         return who.owner()
 
     async def head(self, path: str) -> Response:
-        """See ``apis.Gateway``."""
+        """Return the response to a HEAD request for a stream."""
         found = await self._streams.head(path)
         if not isinstance(found, Described):
             return responses.of_read(found)
@@ -346,7 +348,7 @@ class GatewayApp:
     async def read(
         self, path: str, request: ReadRequest, scope: Mapping[str, Any], receive: Receive, send: Send
     ) -> Response | None:
-        """See ``apis.Gateway``."""
+        """Serve an authorized read. Return None if the response was already sent or the client is gone."""
         if request.live is Live.LONG_POLL:
             client = scope.get("client")
             return await self.live.long_poll(path, request, client[0] if client else "", receive)
@@ -356,7 +358,7 @@ class GatewayApp:
             if request.view not in self._views:
                 raise BadRequest("view", f"is unknown; available views: {', '.join(self._views) or 'none'}")
             return await self._views[request.view](path, request)
-        return await self._short.read(path, request)
+        return await self._fast_path.read(path, request)
 
 
 @types.coroutine

@@ -1,4 +1,4 @@
-"""Who asks over HTTP: what a request shows, and who that is (RFC 6750)."""
+"""Authentication of HTTP requests by bearer token (RFC 6750) or client certificate."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -12,49 +12,49 @@ from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.requests import BEARER
 
 NAMES = "durable-streams.names"
-"""In a scope: whom the certificate of the connection is of."""
+"""Scope key for the names in the client's certificate."""
 _PARAMETER = BEARER.encode()
 _SAFE = ("GET", "HEAD")
 
 
-class Visitors:
-    """Of one gateway."""
+class HttpAuthenticator:
+    """Resolves HTTP requests to principals and charges their rate limits."""
 
     def __init__(self, guard: Guard | None, clock: Clock) -> None:
-        """``guard``: None: nobody is asked who they are."""
+        """If ``guard`` is None, authentication is disabled and every request may do anything."""
         self._guard = guard
         self._clock = clock
 
     def known(self, scope: Mapping[str, Any], headers: Headers) -> Principal | None:
-        """Who that is, if it can be said at once. Raises BadRequest."""
+        """Return the principal if it is cached, otherwise None. Raises BadRequest."""
         return ANYONE if self._guard is None else self._guard.known(shown(scope, headers))
 
     async def identify(self, scope: Mapping[str, Any], headers: Headers) -> Principal:
-        """Who that is. Raises BadRequest, Unauthenticated, Unavailable."""
+        """Authenticate the request. Raises BadRequest, Unauthenticated or Unavailable."""
         return ANYONE if self._guard is None else await self._guard.identify(shown(scope, headers))
 
     @property
     def guarded(self) -> bool:
-        """Whether anybody is asked who they are."""
+        """Whether authentication is enabled."""
         return self._guard is not None
 
     async def of_token(self, token: str | None) -> Principal:
-        """Who shows this, wherever it stood. Raises Unauthenticated, Unavailable."""
+        """Authenticate a bare token. Raises Unauthenticated or Unavailable."""
         return ANYONE if self._guard is None else await self._guard.identify(Shown(token))
 
-    def on_change(self, told: Callable[[], None]) -> None:
-        """Call it whenever somebody may no longer be who they were, or may do less."""
+    def on_change(self, listener: Callable[[], None]) -> None:
+        """Register a listener for changes that may invalidate a principal or reduce its scopes."""
         if self._guard is not None:
-            self._guard.on_change.append(told)
+            self._guard.on_change.append(listener)
 
     def spend(self, who: Principal, *, requests: int = 0, appended: int = 0) -> None:
-        """Count what is asked for, where anybody is known. Raises Overloaded: it comes too early."""
+        """Charge the principal's rate limits. Raises Overloaded if one is exceeded."""
         if self._guard is not None:
             who.spend(self._clock.steady_ms, requests=requests, appended=appended)
 
 
 def shown(scope: Mapping[str, Any], headers: Headers) -> Shown:
-    """What a request shows of who sent it. Raises BadRequest: it is not understood."""
+    """Extract the credentials of a request. Raises BadRequest if they are malformed."""
     names: tuple[str, ...] = scope.get(NAMES, ())
     given = headers.get(b"authorization")
     if given is not None:
@@ -73,6 +73,6 @@ def shown(scope: Mapping[str, Any], headers: Headers) -> Shown:
 
 
 def names_of(certificate: Mapping[str, Any]) -> tuple[str, ...]:
-    """All names in a certificate, as ``ssl`` gives it."""
+    """Return the common names and subject alternative names of a certificate from ``ssl``."""
     subject = [value for part in certificate.get("subject", ()) for name, value in part if name == "commonName"]
     return (*subject, *(value for _, value in certificate.get("subjectAltName", ())))

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple, Protocol
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.principal import Principal
-from durable_streams_cluster.http_api.auth import Visitors
+from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.http_api.headers import Headers, RawHeaders
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
@@ -52,7 +52,7 @@ class Gateway(Protocol):
     """What an API may ask for."""
 
     budget: ResponseBudget
-    visitors: Visitors
+    auth: HttpAuthenticator
 
     async def who(self, scope: Mapping[str, Any], headers: Headers) -> Principal:
         """Who asks; one more request of theirs. Raises BadRequest, Unauthenticated, Overloaded."""

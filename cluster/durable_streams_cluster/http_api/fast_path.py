@@ -1,10 +1,10 @@
-"""A short way for the requests that are most of all: small ones that came whole, answered by one write.
+"""The fast path: small appends and catch-up reads, served without an ASGI task.
 
-ASGI gives each request a task and carries it through five coroutines. For a small append that is a third of the
-processor time of its way through HTTP, and nothing on the way waits but for the outcome. A server of ours offers an
-application that has ``begin`` such requests first.
+ASGI runs each request in a task, through five coroutines. For a small append that is a third of the CPU time spent in
+HTTP, although the request waits only for its outcome. ``http_server`` therefore offers every completely received
+request to the application's ``begin`` method first, and falls back to ASGI if that declines.
 
-The short way of small appends and of reads that are not live (``direct``), and what both ways have in common.
+The ASGI path calls :meth:`FastPath.appended` and :meth:`FastPath.read` too, so both paths respond identically.
 """
 
 import asyncio
@@ -21,9 +21,9 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import pages, requests, responses
-from durable_streams_cluster.http_api.auth import Visitors
+from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.http_api.event_offsets import is_due, mark
-from durable_streams_cluster.http_api.pages import AT_ONCE_BYTES, Forms
+from durable_streams_cluster.http_api.pages import INLINE_RENDER_BYTES, PageRenderer
 from durable_streams_cluster.http_api.requests import Live, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
@@ -31,13 +31,16 @@ from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
 from durable_streams_cluster.telemetry.metrics import Metrics
 
+INLINE_DECODE_BYTES = 256 * 1024
+"""Bodies up to this size are decoded on the event loop, larger ones in a thread."""
 
-class Direct(Protocol):
-    """A request that is here to its end, and the place of its answer."""
+
+class FastRequest(Protocol):
+    """A completely received request, with the methods to respond to it."""
 
     @property
     def scope(self) -> Mapping[str, Any]:
-        """As of ASGI."""
+        """The ASGI scope."""
         ...
 
     @property
@@ -46,57 +49,54 @@ class Direct(Protocol):
         ...
 
     def answer(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
-        """Send the whole response, framed by its headers; nothing happens when the client left."""
+        """Send a complete response, framed by its headers. Do nothing if the client has disconnected."""
         ...
 
     def acknowledge(self, offset: Offset) -> None:
-        """``answer`` with ``status.acknowledged``, from bytes that are ready: most answers are this one."""
+        """Send ``responses.acknowledged``, the most common response, from preserialized bytes."""
         ...
 
     def fail(self, error: Exception) -> None:
-        """Log what went wrong, and answer 500 with the id by which the log names the request."""
+        """Log the error and respond with 500 and the request ID of the log record."""
         ...
 
 
-class Beginner(Protocol):
-    """An application that takes some requests the short way."""
+class FastPathHandler(Protocol):
+    """An application with a fast path."""
 
-    def begin(self, request: Direct) -> bool:
-        """Take a request, and answer it now or later; False: nothing was done, it goes the way of all others."""
+    def begin(self, request: FastRequest) -> bool:
+        """Take the request and respond now or later, or return False without side effects to use ASGI."""
         ...
 
 
-DECODED_HERE = 256 * 1024
-"""Bytes of a body that are decoded on the loop; a larger one is in a thread."""
-
-
-class ShortWay:
-    """Of one gateway."""
+class FastPath:
+    """The fast path of one application."""
 
     def __init__(
         self,
+        *,
         streams: Streams,
         budget: ResponseBudget,
         limits: Limits,
         clock: Clock,
         metrics: Metrics,
         paths: Mapping[bytes, str],
-        visitors: Visitors,
+        auth: HttpAuthenticator,
     ) -> None:
-        """``paths`` are those that were asked for before, as they stand in a request and as what they mean."""
+        """``paths`` is the application's cache of decoded stream paths. Other paths take the ASGI route."""
         self._streams = streams
         self._budget = budget
         self._limits = limits
         self._clock = clock
         self._metrics = metrics
         self._paths = paths
-        self._visitors = visitors
-        self._at_once = min(DECODED_HERE, limits.max_append_bytes)
-        self._forms = Forms()
-        self._waiting: set[asyncio.Task[None]] = set()
-        """Reads that wait."""
+        self._auth = auth
+        self._max_body_bytes = min(INLINE_DECODE_BYTES, limits.max_append_bytes)
+        self._renderer = PageRenderer()
+        self._read_tasks: set[asyncio.Task[None]] = set()
+        """Strong references to the reads that could not be answered immediately."""
 
-    def begin(self, request: Direct) -> bool:
+    def begin(self, request: FastRequest) -> bool:
         """Handle the request if it qualifies; see :class:`FastPathHandler`."""
         scope = request.scope
         path = self._paths.get(scope["raw_path"])
@@ -109,40 +109,40 @@ class ShortWay:
 
     # ------------------------------------------------------------------------------------------------------- appends
 
-    def _begin_append(self, request: Direct, scope: Mapping[str, Any], path: str) -> bool:
+    def _begin_append(self, request: FastRequest, scope: Mapping[str, Any], path: str) -> bool:
         body = bytes(request.body)
-        if len(body) > self._at_once:
+        if len(body) > self._max_body_bytes:
             return False
         try:
             headers = h.index(scope["headers"])
-            principal = self._visitors.known(scope, headers)
+            principal = self._auth.known(scope, headers)
             if principal is None:
                 return False  # Not cached, and authentication may have to wait.
             principal.check("append", path)
             command = requests.decode_append(path, headers, body, self._limits)
-            self._visitors.spend(principal, requests=1, appended=len(body))
+            self._auth.spend(principal, requests=1, appended=len(body))
         except (BadRequest, ClusterError):
             return False  # The ASGI path reports the error.
-        told = partial(self._answer_append, request, command, len(body))
+        on_result = partial(self._answer_append, request, command, len(body))
         try:
             answer = self._streams.append(command)
         except Exception as error:
-            told(error)
+            on_result(error)
         else:
-            answer.then(told)
+            answer.then(on_result)
         return True
 
-    def _answer_append(self, request: Direct, command: Append, size: int, told: Told) -> None:
-        if type(told) is Appended and not told.closed and told.producer_seq is None and command.if_match is None:
-            self._count(told, command, size)
+    def _answer_append(self, request: FastRequest, command: Append, size: int, result: Told) -> None:
+        if type(result) is Appended and not result.closed and result.producer_seq is None and command.if_match is None:
+            self._count(result, command, size)
             self._metrics.request("POST", 204)
-            request.acknowledge(told.next_offset)
+            request.acknowledge(result.next_offset)
             return
         try:
-            response = self.appended(outcome(told), command, size)
+            response = self.appended(outcome(result), command, size)
         except ClusterError as error:
             response = responses.refused_append(error, command)
-        except BadRequest as error:  # Streams that are elsewhere have rules of their own.
+        except BadRequest as error:  # A remote cluster applies its own validation.
             response = responses.bad_request(error)
         except Exception as error:
             request.fail(error)
@@ -150,7 +150,7 @@ class ShortWay:
         self._answer(request, "POST", response)
 
     def appended(self, outcome: Outcome, command: Append, size: int) -> Response:
-        """The answer to an append of ``size`` bytes, which is counted."""
+        """Count an append of ``size`` bytes and return its response."""
         if isinstance(outcome, Appended):
             self._count(outcome, command, size)
         return responses.of(outcome, append=command)
@@ -162,65 +162,65 @@ class ShortWay:
 
     # --------------------------------------------------------------------------------------------------------- reads
 
-    def _begin_read(self, request: Direct, scope: Mapping[str, Any], path: str) -> bool:
+    def _begin_read(self, request: FastRequest, scope: Mapping[str, Any], path: str) -> bool:
         try:
             headers = h.index(scope["headers"])
-            principal = self._visitors.known(scope, headers)
+            principal = self._auth.known(scope, headers)
             if principal is None:
                 return False  # Not cached, and authentication may have to wait.
             principal.check("read", path)
-            asked = requests.decode_read(scope["query_string"], headers, principal)
+            read = requests.decode_read(scope["query_string"], headers, principal)
         except (BadRequest, ClusterError):
             return False  # The ASGI path reports the error.
-        if asked.live is not Live.NO or asked.view is not None:
+        if read.live is not Live.NO or read.view is not None:
             return False
         try:
-            self._visitors.spend(principal, requests=1)
-            told = self._streams.read_now(path, asked.at, self._budget.page_bytes())
-            response = None if told is None or _is_large(told) else self._page(told, asked)
+            self._auth.spend(principal, requests=1)
+            result = self._streams.read_now(path, read.at, self._budget.page_bytes())
+            response = None if result is None or _is_large(result) else self._page(result, read)
         except Exception as error:
             self._refuse_read(request, error)
             return True
         if response is not None:
             self._answer(request, "GET", response)
             return True
-        task = asyncio.ensure_future(self._read_and_answer(request, path, asked))
-        self._waiting.add(task)
-        task.add_done_callback(self._waiting.discard)
+        task = asyncio.ensure_future(self._read_and_answer(request, path, read))
+        self._read_tasks.add(task)
+        task.add_done_callback(self._read_tasks.discard)
         return True
 
-    async def _read_and_answer(self, request: Direct, path: str, asked: ReadRequest) -> None:
+    async def _read_and_answer(self, request: FastRequest, path: str, read: ReadRequest) -> None:
         try:
-            self._answer(request, "GET", await self.read(path, asked))
+            self._answer(request, "GET", await self.read(path, read))
         except Exception as error:
             self._refuse_read(request, error)
 
-    def _refuse_read(self, request: Direct, error: Exception) -> None:
+    def _refuse_read(self, request: FastRequest, error: Exception) -> None:
         match error:
             case ClusterError():
                 self._answer(request, "GET", responses.refused(error))
-            case BadRequest():  # Streams that are elsewhere have rules of their own.
+            case BadRequest():  # A remote cluster applies its own validation.
                 self._answer(request, "GET", responses.bad_request(error))
             case _:
                 request.fail(error)
 
-    async def read(self, path: str, asked: ReadRequest) -> Response:
-        """The answer to a read that is not live. Raises ClusterError, BadRequest."""
-        page = await self._streams.read(path, asked.at, self._budget.page_bytes())
+    async def read(self, path: str, read: ReadRequest) -> Response:
+        """Return the response to a catch-up read. Raises ClusterError or BadRequest."""
+        page = await self._streams.read(path, read.at, self._budget.page_bytes())
         if _is_large(page):
-            await self._forms.make(page, mark)
-        return self._page(page, asked)
+            await self._renderer.render(page, mark)
+        return self._page(page, read)
 
-    def _page(self, told: Page | ReadRejected, asked: ReadRequest) -> Response:
-        if not isinstance(told, Page):
-            return responses.of_read(told)
-        return pages.response(self._budget.admit(told), asked, self._clock.wall_ms())
+    def _page(self, result: Page | ReadRejected, read: ReadRequest) -> Response:
+        if not isinstance(result, Page):
+            return responses.of_read(result)
+        return pages.response(self._budget.admit(result), read, self._clock.wall_ms())
 
-    def _answer(self, request: Direct, method: str, response: Response) -> None:
+    def _answer(self, request: FastRequest, method: str, response: Response) -> None:
         self._metrics.request(method, response.status)
         request.answer(response.status, responses.framed(response), response.body)
 
 
-def _is_large(told: Page | ReadRejected) -> TypeGuard[Page]:
-    """Whether to make its content may take long."""
-    return isinstance(told, Page) and is_due(told) and told.size > AT_ONCE_BYTES
+def _is_large(result: Page | ReadRejected) -> TypeGuard[Page]:
+    """Return whether rendering the page could block the event loop for too long."""
+    return isinstance(result, Page) and is_due(result) and result.size > INLINE_RENDER_BYTES

@@ -1,10 +1,6 @@
-"""Reads that wait: long-poll and SSE. Register first, then read, then wait, so that no append falls between.
+"""Live reads: long-poll and SSE (PROTOCOL 5.7, 5.8).
 
-Clients that ask a closed stream again and again at once are slowed down.
-
-The official Python client 0.1.0 does, over a new connection each time (it never reads the 204 to its end), so what is
-counted is the host. A host that many readers share, such as a proxy, has their last answers delayed by 2 s at most; who
-was waiting as the stream closed is told at once.
+A reader registers its watch first, then reads, then waits, so it cannot miss an append between the read and the wait.
 """
 
 import asyncio
@@ -25,29 +21,41 @@ from durable_streams_cluster.http_api import caching, pages, responses, sse
 from durable_streams_cluster.http_api.event_offsets import is_due, mark
 from durable_streams_cluster.http_api.fanout import Fanout, Push, Stand
 from durable_streams_cluster.http_api.headers import COMMON
-from durable_streams_cluster.http_api.pages import Forms
+from durable_streams_cluster.http_api.pages import PageRenderer
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound
 from durable_streams_cluster.telemetry.metrics import Metrics
 
+Message = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[Message]]
+Send = Callable[[Message], Awaitable[None]]
+
 FREE = 4
-"""Closed answers to one host about one stream that come at once, as PROTOCOL 5.7 asks."""
+"""The number of "closed" responses per host and stream that are sent immediately, as PROTOCOL 5.7 requires."""
 STEP_S = 0.25
+"""Each further response is delayed by this much more, up to ``MAX_S``."""
 MAX_S = 2.0
 REMEMBERED = 10_000
+"""The maximum number of tracked (host, stream) pairs."""
 FORGET_MS = 10_000
+"""A pair's count restarts after this long without a request."""
 
 
 class ClosedPacing:
-    """Delays "closed" answers to a host that had several about the same stream just before."""
+    """Throttles clients that poll a closed stream in a tight loop.
+
+    The official Python client 0.1.0 does that, with a new connection each time because it never finishes reading the
+    204. Requests are therefore counted per host. Readers that share a host, such as a proxy, have their final response
+    delayed by at most 2 seconds. A reader that was already waiting when the stream closed is not delayed.
+    """
 
     def __init__(self) -> None:
         self._seen: dict[tuple[str, str], tuple[int, int]] = {}
 
     def delay_s(self, host: str, path: str, now_ms: int) -> float:
-        """Seconds to wait before this closed answer; steady milliseconds in."""
+        """Count one "closed" response and return its delay. ``now_ms`` is monotonic."""
         key = (host, path)
         count, last_ms = self._seen.pop(key, (0, now_ms))
         if now_ms - last_ms > FORGET_MS:
@@ -58,19 +66,14 @@ class ClosedPacing:
         return min(MAX_S, STEP_S * max(0, count + 1 - FREE))
 
     async def pace(self, host: str, path: str, now_ms: int) -> None:
-        """Wait as long as ``delay_s`` says."""
+        """Sleep for :meth:`delay_s`."""
         delay_s = self.delay_s(host, path, now_ms)
         if delay_s:
             await asyncio.sleep(delay_s)
 
 
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
-
-
 class LiveReads:
-    """Every long-poll and SSE of this gateway."""
+    """Serves and tracks the long-poll and SSE reads of one application."""
 
     def __init__(
         self, streams: Readable, budget: ResponseBudget, limits: Limits, clock: Clock, rng: Random, metrics: Metrics
@@ -85,38 +88,39 @@ class LiveReads:
         self._fanout = Fanout(streams, budget, clock)
         self._open: dict[int, _Reader] = {}
         self._draining = False
-        self._forms = Forms()
+        self._renderer = PageRenderer()
 
     def drain(self) -> None:
-        """End every live read now, as if its time was up, and new ones once they were told what is here.
+        """End all open live reads as if they had timed out, and end new ones after their first page.
 
-        They are not refused: their requests may have been under way already, on connections that end with the answer.
+        New reads are not rejected: their requests may already be in flight, on connections that close after the
+        response.
         """
         self._draining = True
         self.end()
 
     def end(self) -> None:
-        """End every live read that is open: its client comes back, here or elsewhere."""
+        """End all open live reads. Their clients reconnect, here or to another node."""
         for reader in tuple(self._open.values()):
             reader.end()
 
-    def judge_again(self) -> None:
-        """End every live read soon: whoever comes back is asked anew who they are."""
+    def reauthenticate(self) -> None:
+        """End all live reads within ``SPREAD_S``, so that their clients reconnect and authenticate again."""
         loop = asyncio.get_running_loop()
         for reader in tuple(self._open.values()):
             loop.call_later(SPREAD_S * self._rng.random(), reader.end)
 
     def cursor(self, asked: str | None) -> str:
-        """The cursor that answers ``asked``."""
+        """Return the response cursor for the request's cursor."""
         return caching.cursor(asked, self._clock.wall_ms(), self._rng.random())
 
     # ---------------------------------------------------------------------------------------------------- long-poll
 
     async def long_poll(self, path: str, request: ReadRequest, host: str, receive: Receive) -> Response | None:
-        """PROTOCOL 5.7: data at once if there is any, else the first append, the closure, or the time-out."""
+        """Return available data, or wait for an append, the close or the timeout (PROTOCOL 5.7)."""
         deadline = self._end_ms(self._limits.long_poll_timeout_s, request.who)
         at: Offset | From = request.at
-        with self._watching(path, receive, "long-poll", request.who) as reader:
+        with self._open_reader(path, receive, "long-poll", request.who) as reader:
             page: Page | None = None
             woken = waited = False
             while True:
@@ -137,8 +141,8 @@ class LiveReads:
                     return None
         if page.records:
             if is_due(page):
-                await self._forms.make(page, mark)
-                self._budget.admit(page)  # Again: many waited for it together.
+                await self._renderer.render(page, mark)
+                self._budget.admit(page)  # Check again: many readers may have waited for this page.
             return pages.response(page, request, self._clock.wall_ms(), self.cursor(request.cursor))
         headers = [
             *COMMON,
@@ -159,13 +163,13 @@ class LiveReads:
     async def sse(
         self, path: str, request: ReadRequest, receive: Receive, send: Send, push: Push | None = None
     ) -> Response | None:
-        """PROTOCOL 5.8: pages as they come, each with its control event in the same write, for about a minute.
+        """Stream pages until the SSE lifetime ends, each in one write with its control event (PROTOCOL 5.8).
 
-        With ``push`` what comes while a reader waits is written to it together with others (``fanout``).
+        With ``push``, ``fanout`` writes new data directly to all readers that wait at the tail.
         """
         ends = self._end_ms(self._limits.sse_lifetime_s, request.who)
         keep_alive_ms = int(self._limits.sse_keepalive_s * 1000)
-        with self._watching(path, receive, "sse", request.who) as reader:
+        with self._open_reader(path, receive, "sse", request.who) as reader:
             page = await self._streams.read(path, request.at, self._budget.page_bytes())
             if not isinstance(page, Page):
                 return responses.of_read(page)
@@ -174,7 +178,7 @@ class LiveReads:
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page)})
             cursor = self.cursor(request.cursor)
             told = False
-            """Whether the reader knows that it is up to date at ``page.next``."""
+            """Whether the client was told that it is up to date at ``page.next``."""
             sent_ms = self._clock.steady_ms()
             while True:
                 now_ms = self._clock.steady_ms()
@@ -182,12 +186,12 @@ class LiveReads:
                 done = page.closed or ending
                 if page.records or done or not told:
                     if "sse" not in page.encoded:
-                        await self._forms.make(page, sse.encode)
-                        if not self._budget.has_room(page.size):  # Many waited for it together, when there was.
+                        await self._renderer.render(page, sse.encode)
+                        if not self._budget.has_room(page.size):  # Other readers of this page used up the budget.
                             await send(_chunk(b"", more=False))
                             return None
                     event = [_chunk(sse.event(page, cursor), more=not done)]
-                    # A client that does not take the event holds it once, in the connection, and not the page too.
+                    # Drop the page, so that a stalled client holds only the copy in the transport.
                     page = replace(page, records=[], encoded={})
                     await send(event.pop())
                     told, sent_ms = page.up_to_date, now_ms
@@ -196,15 +200,15 @@ class LiveReads:
                 elif now_ms - sent_ms >= keep_alive_ms:
                     await send(_chunk(sse.KEEP_ALIVE))
                     sent_ms = now_ms
-                woken = True  # What follows a page at once was there when the first was asked for, or came since.
+                woken = True  # The next page of a catch-up needs no new read barrier.
                 if page.up_to_date:
                     renewal_ms = _renewal_ms(page)
                     until_ms = min(ends, sent_ms + keep_alive_ms, now_ms + renewal_ms)
                     stand = Stand(reader.watch, push, page, cursor, sent_ms)
-                    # What it is told is an append, which renews the stream's time as a read does.
+                    # Pushed data comes from an append, which renews the stream's TTL as a read does.
                     woken = await self._fanout.wait(path, stand, until_ms, ends, min(keep_alive_ms, renewal_ms))
                     if stand.page is not page:
-                        await send(_chunk(b""))  # Nothing: but what was written to it meanwhile may not be taken yet.
+                        await send(_chunk(b""))  # Sends nothing; waits until pushed data has drained.
                     page, cursor, sent_ms = stand.page, stand.cursor, stand.sent_ms
                 if reader.gone:
                     return None
@@ -216,7 +220,7 @@ class LiveReads:
                 page = following
 
     async def _next(self, path: str, page: Page, *, fresh: bool) -> Page | None:
-        """What follows ``page``; None when the stream ended, another one has its path, or it is too much for now."""
+        """Read the next page. Return None if the read fails, the stream was replaced, or the budget is exhausted."""
         try:
             found = await self._streams.read(path, page.next, self._budget.page_bytes(), fresh=fresh)
         except ClusterError:
@@ -226,17 +230,17 @@ class LiveReads:
         return found if self._budget.has_room(found.size) else None
 
     def _end_ms(self, lasts_s: float, who: Principal) -> int:
-        """When a read that begins now is over, on the steady clock; no later than what lets them read."""
+        """Return the monotonic deadline of a read that starts now, capped at the principal's expiry."""
         return self._clock.steady_ms() + int(min(1000 * lasts_s, who.left_ms(self._clock.wall_ms())))
 
-    def _watching(self, path: str, receive: Receive, mode: str, who: Principal) -> "_Reader":
+    def _open_reader(self, path: str, receive: Receive, mode: str, who: Principal) -> "_Reader":
         reader = _Reader(self._streams.watch(path), receive, self._open, self._metrics, mode, who)
         reader.ended = self._draining
         return reader
 
 
 class _Reader:
-    """One open live read: its watch, and whether its client is still there."""
+    """One open live read: its watch and its disconnect listener."""
 
     def __init__(
         self,
@@ -250,7 +254,7 @@ class _Reader:
         self.watch = watch
         self.gone = False
         self.ended = False
-        """Its time is up, whatever the clock says."""
+        """Whether the read must end regardless of its deadline."""
         self._receive = receive
         self._open = open_reads
         self._metrics = metrics
@@ -259,7 +263,7 @@ class _Reader:
         self._listening: asyncio.Task[None] | None = None
 
     def end(self) -> None:
-        """Tell it that its time is up."""
+        """Make the read end as if it had timed out."""
         self.ended = True
         self.watch.wake()
 
@@ -289,7 +293,7 @@ class _Reader:
 
 
 def _renewal_ms(page: Page) -> int:
-    """Milliseconds after which an open read looks again, so that a stream with a live reader never expires."""
+    """Return how often an idle reader reads again, so that a stream with a live reader never expires."""
     return page.ttl_s * 500 if page.ttl_s else 3_600_000
 
 

@@ -1,6 +1,6 @@
-"""Large pages are made into what readers get without holding the loop, once for all who wait for it.
+"""Responses for pages and stream listings (PROTOCOL 5.6, 9.1.5).
 
-A page, or a list of streams, as a response (PROTOCOL 5.6, 9.1.5). Pure.
+:func:`response` and :func:`listing` are pure. :class:`PageRenderer` encodes large pages ahead of them.
 """
 
 import asyncio
@@ -14,39 +14,39 @@ from durable_streams_cluster.http_api.headers import COMMON, format_time
 from durable_streams_cluster.http_api.requests import ListRequest, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 
-AT_ONCE_BYTES = 192 * 1024
-"""A page of so much is made by whoever needs it first, in a few milliseconds."""
+INLINE_RENDER_BYTES = 192 * 1024
+"""A page up to this size is rendered by its first reader without yielding, in a few milliseconds."""
 
 Encode = Callable[[Page], Iterator[None]]
-"""Makes one form of a page, in steps, and keeps it there."""
+"""Renders one representation of a page and caches it on the page. Yields between steps."""
 
 
-class Forms:
-    """Of one gateway, or a part of it."""
+class PageRenderer:
+    """Renders a large page without blocking the event loop, once for all concurrent readers."""
 
     def __init__(self) -> None:
-        self._making: dict[tuple[int, Encode], asyncio.Future[None]] = {}
-        """By the page's identity."""
+        self._in_flight: dict[tuple[int, Encode], asyncio.Future[None]] = {}
+        """Keyed by the page's ``id`` and the encoder."""
 
-    async def make(self, page: Page, encode: Encode) -> None:
-        """Return when the page has this form, or is so small that it needs no preparation."""
-        if page.size <= AT_ONCE_BYTES:
+    async def render(self, page: Page, encode: Encode) -> None:
+        """Wait until the page is rendered. Return at once if it is small enough to render inline."""
+        if page.size <= INLINE_RENDER_BYTES:
             return
-        making = self._making.get((id(page), encode))
-        if making is None:
-            making = self._making[id(page), encode] = asyncio.ensure_future(self._make(page, encode))
-        await asyncio.shield(making)
+        task = self._in_flight.get((id(page), encode))
+        if task is None:
+            task = self._in_flight[id(page), encode] = asyncio.ensure_future(self._render(page, encode))
+        await asyncio.shield(task)
 
-    async def _make(self, page: Page, encode: Encode) -> None:
+    async def _render(self, page: Page, encode: Encode) -> None:
         try:
             for _ in encode(page):
                 await asyncio.sleep(0)
         finally:
-            del self._making[id(page), encode]
+            del self._in_flight[id(page), encode]
 
 
 def response(page: Page, request: ReadRequest, wall_ms: int, cursor: str | None = None) -> Response:
-    """A page as a response (PROTOCOL 5.6); with a cursor when it answers a long-poll."""
+    """Build the response for a page (PROTOCOL 5.6). ``cursor`` is given for long-polls."""
     from_now = request.at is From.NOW
     headers = [*COMMON, responses.next_offset(page.next)]
     if page.up_to_date:
@@ -72,7 +72,7 @@ def response(page: Page, request: ReadRequest, wall_ms: int, cursor: str | None 
 
 
 def listing(found: list[Described], request: ListRequest) -> Response:
-    """Streams in the order of their paths; ``next`` is what ``after`` must be to go on, and missing at the end."""
+    """Build a stream listing. ``next`` is the ``after`` value for the next request; the last page omits it."""
     body: dict[str, object] = {"streams": [_row(each) for each in found]}
     if len(found) == request.limit:
         body["next"] = found[-1].path

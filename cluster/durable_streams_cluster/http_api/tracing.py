@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from durable_streams_cluster.http_api import paths
-from durable_streams_cluster.http_api.fast_path import Direct
+from durable_streams_cluster.http_api.fast_path import FastRequest
 from durable_streams_cluster.streams.offsets import Offset
 
 if TYPE_CHECKING:
@@ -21,11 +21,11 @@ class Traced:
         self._app = app
         self._traces = traces
 
-    def begin(self, request: Direct) -> bool:
-        """See ``direct.Beginner``."""
+    def begin(self, request: FastRequest) -> bool:
+        """Run the fast path inside a span."""
         span = self._span(request.scope)
         with self._traces.below(span):
-            # If it goes the long way, that has a span of its own: one that is not ended is not kept.
+            # If the fast path declines, this span never ends and is not exported; ASGI starts its own.
             return self._app.begin(_Answered(request, span) if span.is_recording() else request)
 
     async def __call__(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
@@ -63,7 +63,7 @@ class Traced:
 class _Answered:
     """A request whose answer ends its span."""
 
-    def __init__(self, request: Direct, span: "Span") -> None:
+    def __init__(self, request: FastRequest, span: "Span") -> None:
         self._request = request
         self._span = span
 

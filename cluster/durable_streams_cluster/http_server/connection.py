@@ -1,17 +1,11 @@
-"""One HTTP connection: uvicorn's protocol, with bounds.
+"""One HTTP connection: uvicorn's httptools protocol with size and time limits.
 
-uvicorn's HTTP protocol is fast and correct, and bounds little: it holds half a request for ever and takes headers of
-any size. ``Connection`` adds the bounds of ``Limits``, cheaply: sizes are counted once per read, never per header, and
-one sweep a second over all connections takes the place of a timer per request. So what the sweep enforces is up to a
-second late, and a head that begins in the read that ended a body (256 KiB at most) has that part of it for free.
+uvicorn's protocol is fast and correct but enforces few limits: it keeps an incomplete request forever and accepts
+headers of any size. :class:`Connection` enforces ``Limits`` cheaply. Sizes are counted per read, not per header, and
+one sweep per second over all connections replaces a timer per request. As a result, a timeout can fire up to a second
+late, and the part of a head that shares a read with the previous body (at most 256 KiB) is not counted.
 
-``tests/cluster/http_server/test_uvicorn_contract.py`` fails when what is overridden here changes upstream.
-
-What a connection is told before any application sees its request: whole answers, made once. Pure.
-
-What the connections of one listener share: limits, clock, who is there, and what they hold.
-
-Whether a client takes what it is sent.
+``tests/cluster/http_server/test_uvicorn_contract.py`` fails if uvicorn changes something that is overridden here.
 """
 
 import asyncio
@@ -29,14 +23,25 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import MIB, Limits, max_lingering
 from durable_streams_cluster.http_api.auth import NAMES, names_of
-from durable_streams_cluster.http_api.fast_path import Beginner
+from durable_streams_cluster.http_api.fast_path import FastPathHandler
 from durable_streams_cluster.http_api.responses import problem
-from durable_streams_cluster.http_server.cycle import Exchange, Outlet
+from durable_streams_cluster.http_server.cycle import Exchange, ResponseState
 from durable_streams_cluster.http_server.request_head import is_host, scope_of, without_upgrade
+
+STALLED_MS = 1000
+"""Under memory pressure, a client that reads nothing for this long is disconnected."""
+LINGER_MS = 2000
+LINGER_BYTES = MIB
+"""Bounds of a lingering close. A refused client may still be sending. Closing at once would reset the connection and
+discard the response, so the server stops writing and keeps reading, for at most ``limits.max_lingering`` clients."""
+MAX_HEADERS = 100
+MAX_PIPELINED = 32
+MAX_PIPELINED_HEADERS = 160
+"""Bounds on the queued requests of one connection and on their headers. One 256 KiB read could hold 14,000 requests."""
 
 
 def _refusal(status: int, code: str, message: str) -> bytes:
-    """All of a refusal that follows its date, like the application's errors: a browser's script may read it too."""
+    """Serialize an error response from after its date header. It has the application's format and CORS headers."""
     retry = ((b"retry-after", b"1"),) if status == 503 else ()
     answer = problem(status, code, message, (*retry, (b"connection", b"close")))
     lines = [*answer.headers, (b"content-length", b"%d" % len(answer.body))]
@@ -53,36 +58,36 @@ REFUSALS = {
 }
 
 
-class SharedState(ServerState, Outlet):
-    """What the connections of one listener share."""
+class SharedState(ServerState, ResponseState):
+    """State shared by all connections of one listener."""
 
     def __init__(
         self, limits: Limits, clock: Clock, *, budget: ResponseBudget, origins: frozenset[bytes] | None
     ) -> None:
         ServerState.__init__(self)
-        Outlet.__init__(self, origins)
+        ResponseState.__init__(self, origins)
         self._budget = budget
         self.limits = limits
         self.clock = clock
         self.now_ms = clock.steady_ms()
-        """Of the last sweep: reading a clock per request would cost more than the second it is late is worth."""
+        """Monotonic time of the last sweep. Up to a second stale, which saves a clock read per request."""
         self.draining = False
         self.lingering: set[asyncio.Protocol] = set()
-        """Refused connections; they are no longer in ``connections``."""
+        """Refused connections in a lingering close. They are no longer in ``connections``."""
         self.max_lingering = max_lingering(limits.max_connections)
         self.refused: Counter[str] = Counter()
         self.stalled: dict[asyncio.Protocol, int] = {}
-        """Connections whose client has not taken all that was sent, and how many bytes they hold."""
+        """Unsent bytes of each connection that has any."""
         self.unsent_bytes = 0
         self.last_gone = asyncio.Event()
 
     @property
     def pressed(self) -> bool:
-        """Whether so much is unsent that who takes nothing must go."""
+        """Whether this listener's connections hold at least half of the response budget."""
         return self.unsent_bytes >= self.limits.max_unsent_bytes // 2
 
     def hold(self, connection: asyncio.Protocol, unsent: int) -> None:
-        """Note what a connection holds unsent."""
+        """Record the unsent bytes of a connection, here and in the response budget."""
         change = unsent - self.stalled.pop(connection, 0)
         self.unsent_bytes += change
         self._budget.unsent_bytes += change
@@ -90,12 +95,8 @@ class SharedState(ServerState, Outlet):
             self.stalled[connection] = unsent
 
 
-STALLED_MS = 1000
-"""While too much is unsent, a client that took nothing for this long is cut off."""
-
-
-class Taker:
-    """A client that did not take all at once, from then on until it did."""
+class SlowReaderDetector:
+    """Tracks the progress of a client while its connection has unsent bytes."""
 
     def __init__(self, limits: Limits) -> None:
         self._timeout_ms = limits.write_timeout_s * 1000
@@ -104,14 +105,15 @@ class Taker:
         self._window_unsent = self._window_ms = 0
 
     def begin(self, unsent: int, now_ms: int) -> None:
-        """So many bytes are not taken."""
+        """Start tracking from ``unsent`` buffered bytes."""
         self._unsent = self._window_unsent = unsent
         self._since_ms = self._window_ms = now_ms
 
     def is_slow(self, unsent: int, now_ms: int, *, pressed: bool) -> bool:
-        """Whether it takes nothing, or next to nothing, for too long; ``pressed``: all clients hold too much.
+        """Return whether the client has stalled or reads below the minimum rate.
 
-        A byte now and then is no reading: it would hold a page, and its connection, for ever.
+        Without the minimum rate, a client that reads an occasional byte could hold a page and a connection forever.
+        Under memory pressure (``pressed``), a stall is tolerated only for ``STALLED_MS``.
         """
         if unsent != self._unsent:
             self._unsent, self._since_ms = unsent, now_ms
@@ -125,32 +127,26 @@ class Taker:
         return taken * 1000 < self._min_bytes_s * window_ms
 
 
-LINGER_MS = 2000
-LINGER_BYTES = MIB
-"""A refused client is still sending. Closing at once would reset the connection, and the reset eats our answer; so we
-stop sending and read on for a moment, for ``limits.max_lingering`` clients at most."""
-MAX_HEADERS = 100
-MAX_PIPELINED = 32
-MAX_PIPELINED_HEADERS = 160
-"""Requests of one connection that wait for their turn, and their headers; one read of 256 KiB could hold 14,000."""
-
-
 class _RefusedError(Exception):
-    """Raised inside a parser callback, to stop the parser at once."""
+    """Raised in a parser callback to stop the parser and refuse the request."""
 
     def __init__(self, status: int) -> None:
         self.status = status
 
 
 class Connection(HttpToolsProtocol):
-    """One connection.
+    """One client connection.
 
-    ``in_head``: the parser is between two requests or inside a head. ``unparsed``: bytes read since then that completed
-    neither head nor message nor gave a byte of body. ``since_ms``: when the present phase began (open, first byte of a
-    head, response complete, refusal), for the sweep. ``answering``: the exchange whose turn it is; uvicorn's ``cycle``
-    is the one being received, which with pipelined requests is a later one. ``fresh``: an exchange that the application
-    has not seen; it begins when the read is parsed, and with it perhaps the body. ``good_host``: the last Host that was
-    found to be one; most connections only ever send that.
+    Attributes:
+        in_head: Whether the parser is between two requests or inside a head.
+        unparsed: Bytes read since the parser last completed a head or a message, or produced body bytes.
+        since_ms: Start of the current phase (open, first byte of a head, response complete, refusal), for the sweep.
+        cycle: The exchange being received. With pipelining, it can be later than ``answering``.
+        answering: The exchange being answered.
+        fresh: An exchange that the application has not seen yet. It starts after the whole read is parsed, so that a
+            body in the same read is available to the fast path.
+        valid_host: The last ``Host`` value that passed validation. Most connections send only one.
+
     """
 
     server_state: SharedState
@@ -165,22 +161,22 @@ class Connection(HttpToolsProtocol):
         self.unparsed = 0
         self.url = b""
         self.host: bytes | None = None
-        self.good_host = b""
+        self.valid_host = b""
         self.since_ms = server_state.now_ms
         self.answering: Exchange | None = None
         self.fresh: Exchange | None = None
-        self.beginner: Beginner | None = self.app if hasattr(self.app, "begin") else None
+        self.fast_path: FastPathHandler | None = self.app if hasattr(self.app, "begin") else None
         self.refused = False
         self.upgrade = False
         self.queued_headers = 0
-        self.taker = Taker(limits)
+        self.slow_reader = SlowReaderDetector(limits)
         self.names: tuple[str, ...] = ()
-        """Whom the certificate of the other side is of."""
+        """The names in the client's certificate."""
 
-    # --- The transport calls.
+    # --- Transport callbacks.
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Take the connection, or refuse it before a byte is read."""
+        """Accept the connection, or refuse it before reading if the listener is full."""
         state = self.server_state
         self.since_ms = state.now_ms
         if len(state.connections) >= state.limits.max_connections:
@@ -191,17 +187,17 @@ class Connection(HttpToolsProtocol):
             super().connection_made(transport)
             if (certificate := transport.get_extra_info("peercert")) is not None:
                 self.names = names_of(certificate)
-            # The kernel has a buffer; ours is what it did not take. Not 0: with TLS, uvloop finds nothing too much.
+            # Pause as soon as the kernel's buffer is full. Not high=0: with TLS, uvloop would pause on an empty buffer.
             transport.set_write_buffer_limits(high=1, low=0)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell the applications that answer, and whoever waits for the last connection to go."""
-        super().connection_lost(exc)  # Tells the one of ``cycle``.
+        """Notify the exchanges in flight and, for the last connection, a waiting drain."""
+        super().connection_lost(exc)  # Notifies ``cycle`` only.
         self.pipeline.clear()
         if self.answering is not None and not self.answering.response_complete:
             self.answering.disconnected = True
             self.answering.notify()
-        # They know this one as well: in a circle, all would stay until garbage is collected, which is seldom.
+        # Exchanges refer back to the connection. Break the cycle, because a node rarely collects garbage.
         self.cycle = self.answering = self.fresh = None  # type: ignore[assignment]
         state = self.server_state
         state.hold(self, 0)
@@ -224,47 +220,47 @@ class Connection(HttpToolsProtocol):
             self._check_stuck_body()
 
     def pause_writing(self) -> None:
-        """Note since when the client takes nothing."""
+        """Start tracking a client that is not reading fast enough."""
         unsent = self.transport.get_write_buffer_size()
-        self.taker.begin(unsent, self.server_state.clock.steady_ms())
+        self.slow_reader.begin(unsent, self.server_state.clock.steady_ms())
         self.server_state.hold(self, unsent)
         super().pause_writing()
 
     def resume_writing(self) -> None:
-        """The client took what was sent."""
+        """Release the unsent bytes after the client has caught up."""
         self.server_state.hold(self, 0)
         super().resume_writing()
 
-    # --- The parser calls.
+    # --- Parser callbacks.
 
     def on_message_begin(self) -> None:
-        """Begin a head; the scope is made when it is complete."""
+        """Reset the head state. The scope is built once the head is complete."""
         self.url = b""
         self.expect_100_continue = False
         self.headers = []
         self.host = None
 
     def on_url(self, url: bytes) -> None:
-        """Bound the request target while it arrives."""
+        """Collect the request target and enforce its size limit."""
         self.url += url
         if len(self.url) > self.max_target:
             raise _RefusedError(414)
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Take a header as uvicorn does, without the white space around its value (RFC 9110 5.5)."""
+        """Collect a header as uvicorn does, but strip the whitespace around its value (RFC 9110 5.5)."""
         name = name.lower()
-        value = value.strip(b" \t")  # Cheaper than to look whether it is needed.
+        value = value.strip(b" \t")  # Cheaper than checking first.
         if name == b"host":
-            # Two are joined with what no host contains.
+            # Join repeated headers with a separator that fails validation.
             self.host = value if self.host is None else b"%s, %s" % (self.host, value)
         elif name == b"expect" and value.lower() == b"100-continue":
             self.expect_100_continue = True
         if len(self.headers) == MAX_HEADERS:
-            raise _RefusedError(431)  # Here, not when the head is complete: 6,000 of four bytes cost a megabyte.
+            raise _RefusedError(431)  # Checked per header: 6,000 four-byte headers would take a megabyte.
         self.headers.append((name, value))
 
     def on_headers_complete(self) -> None:
-        """Start the application, as uvicorn does, or put the request in the queue."""
+        """Create the exchange, and queue it if an earlier one is still being answered."""
         headers, parser = self.headers, self.parser
         if len(self.pipeline) >= MAX_PIPELINED or self.queued_headers > MAX_PIPELINED_HEADERS:
             raise _RefusedError(431)
@@ -272,7 +268,7 @@ class Connection(HttpToolsProtocol):
             self._note_upgrade()
             return
         version = parser.get_http_version()
-        if self.host != self.good_host:
+        if self.host != self.valid_host:
             self._check_host(version)
         scope = scope_of(parser.get_method(), self.url, version, headers)
         scope["server"], scope["client"], scope["scheme"] = self.server, self.client, self.scheme
@@ -288,7 +284,7 @@ class Connection(HttpToolsProtocol):
         )
         self.in_head = False
         self.unparsed = 0
-        self.headers = []  # The scope has the other list: trailers must not pose as headers.
+        self.headers = []  # The scope keeps the old list, so trailers cannot pose as headers.
         if self.answering is None or self.answering.response_complete:
             self.answering = self.fresh = exchange
         else:
@@ -297,7 +293,7 @@ class Connection(HttpToolsProtocol):
             self.pipeline.appendleft((exchange, self.app))
 
     def on_body(self, body: bytes) -> None:
-        """Hand the body on; of an answered request it is dropped, and keeps counting as unparsed."""
+        """Pass body bytes to the exchange. After its response, they are dropped and count as unparsed."""
         exchange = self.cycle
         if exchange.response_complete:
             return
@@ -308,7 +304,7 @@ class Connection(HttpToolsProtocol):
         exchange.notify()
 
     def on_message_complete(self) -> None:
-        """Be ready for the next head."""
+        """Complete the request body and expect the next head."""
         if self.upgrade:
             return
         if not self.cycle.response_complete:
@@ -321,7 +317,7 @@ class Connection(HttpToolsProtocol):
             self._close()
 
     def on_response_complete(self) -> None:
-        """Do what uvicorn does, with a note for the sweep in place of a timer."""
+        """Start the next pipelined request. Unlike uvicorn, leave the idle timeout to the sweep."""
         state = self.server_state
         state.total_requests += 1
         self.since_ms = state.now_ms
@@ -331,17 +327,20 @@ class Connection(HttpToolsProtocol):
         if self.pipeline:
             self.answering = cast("Exchange", self.pipeline.pop()[0])
             self.queued_headers -= len(cast("list[Any]", self.answering.scope["headers"]))
-            self.loop.call_soon(self._begin, self.answering)  # Not now: a read is answered at once, and then the next.
+            self.loop.call_soon(self._begin, self.answering)  # Deferred: fast-path reads would recurse.
 
-    # --- The server calls.
+    # --- Called by HttpServer.
 
     def last_call(self) -> None:
-        """The next answer is the last one, and says so. Behind one that began without saying it, a request may come."""
+        """Add ``connection: close`` to the pending response.
+
+        A response that has already started did not announce the close, so one more request may follow it.
+        """
         if self.busy and not self.cycle.response_started:
             self.cycle.keep_alive = False
 
     def shutdown(self) -> None:
-        """Close if idle; a request being received or answered is the last one."""
+        """Close the connection now if it is idle, otherwise after the current request."""
         if self.busy:
             self.cycle.keep_alive = False
         elif not self.unparsed:
@@ -350,7 +349,7 @@ class Connection(HttpToolsProtocol):
 
     @property
     def busy(self) -> bool:
-        """Whether a request is being answered; one whose body broke gets no answer but the refusal."""
+        """Whether a request is being answered. A request with a broken body does not count: it is refused."""
         answering = self.answering
         return answering is not None and not (answering.response_complete or answering.disconnected)
 
@@ -364,10 +363,10 @@ class Connection(HttpToolsProtocol):
             if waited_s * 1000 >= LINGER_MS:
                 self.cut("")
         elif self.busy:
-            return  # The application bounds bodies and answers.
+            return  # The application enforces its own timeouts.
         elif not self.in_head:
             if waited_s >= limits.header_timeout_s:
-                self.cut("408")  # It was answered, and its body does not end.
+                self.cut("408")  # The request was answered, but its body never ended.
         elif self.unparsed:
             if waited_s >= limits.header_timeout_s:
                 self.refuse(408)
@@ -377,7 +376,7 @@ class Connection(HttpToolsProtocol):
             self._close()
 
     def refuse(self, status: int) -> None:
-        """Answer ``status`` if that is possible without breaking another answer, and end the connection."""
+        """Respond with ``status``, unless that would corrupt another response, and end the connection."""
         state = self.server_state
         if self.refused:
             return
@@ -385,10 +384,10 @@ class Connection(HttpToolsProtocol):
         self.since_ms = state.now_ms
         state.refused[str(status)] += 1
         if self.busy and self.in_head:
-            self.cycle.keep_alive = False  # What was asked properly is still answered; nothing follows.
+            self.cycle.keep_alive = False  # Answer the earlier, valid requests, then close.
             return
         if self.busy:
-            # The body being received is broken: the application must not take it for whole.
+            # The body being received is broken: the application must not treat it as complete.
             self.cycle.disconnected = True
             self.cycle.notify()
             if self.cycle.response_started or self.pipeline:
@@ -397,36 +396,36 @@ class Connection(HttpToolsProtocol):
         self._answer_and_linger(status)
 
     def cut(self, reason: str) -> None:
-        """Drop the connection and what it has not taken."""
+        """Abort the connection and discard its unsent bytes. A non-empty ``reason`` is counted."""
         if reason:
             self.server_state.refused[reason] += 1
         self.transport.abort()
 
-    # --- Parts.
+    # --- Internals.
 
     def _begin(self, exchange: Exchange) -> None:
         if exchange.disconnected or self.transport.is_closing():
-            return  # What follows its head was refused, or what was before it is the last.
-        # Whoever takes no answers waits for the next one the long way, and is not read from.
-        short = self.beginner if not exchange.more_body and not self.flow.write_paused else None
-        if short is None or not short.begin(exchange):
+            return  # Its body was refused, or the previous response closed the connection.
+        # A client that is not reading takes the ASGI path, whose ``send`` applies backpressure.
+        fast_path = self.fast_path if not exchange.more_body and not self.flow.write_paused else None
+        if fast_path is None or not fast_path.begin(exchange):
             self._start_asgi_task(exchange, self.app)
 
     def _close(self) -> None:
-        """Close, when what was answered has left."""
+        """Flush corked responses, then close."""
         self.server_state.cork.flush()
         self.transport.close()
 
     def _is_head(self) -> bool:
-        """Whether a refusal now answers a HEAD, which has no content (RFC 9110 9.3.2)."""
+        """Return whether a refusal would answer a HEAD request and so has no content (RFC 9110 9.3.2)."""
         if self.in_head:
-            return self.url != b"" and self.parser.get_method() == b"HEAD"  # with a target, the method was read
+            return self.url != b"" and self.parser.get_method() == b"HEAD"  # A target implies a parsed method.
         return not self.cycle.response_complete and self.cycle.scope["method"] == "HEAD"
 
     def _check_host(self, version: str) -> None:
-        """Refuse a Host that is missing (HTTP/1.0 may leave it out), repeated or none (RFC 9112 3.2)."""
+        """Refuse a Host that is invalid, repeated or, except in HTTP/1.0, missing (RFC 9112 3.2)."""
         if self.host is not None and is_host(self.host):
-            self.good_host = self.host
+            self.valid_host = self.host
         elif self.host is not None or version >= "1.1":
             raise _RefusedError(400)
 
@@ -439,7 +438,7 @@ class Connection(HttpToolsProtocol):
             self._begin(exchange)
 
     def _parse(self, data: bytes | memoryview) -> bytes:
-        """Give it to the parser; what is to be given to it next."""
+        """Feed the parser. Return the bytes to feed next, which exist only after an upgrade offer."""
         try:
             self.parser.feed_data(data)
         except httptools.HttpParserUpgrade as stop:
@@ -450,7 +449,7 @@ class Connection(HttpToolsProtocol):
         return b""
 
     def _feed_long(self, data: bytes) -> None:
-        """Feed a read that is larger than what is left for the head in pieces, so that the bound is exact."""
+        """Feed a read that exceeds the remaining head limit in pieces, so that the limit is exact."""
         if self.refused:
             if self.unparsed > LINGER_BYTES:
                 self.cut("")
@@ -467,23 +466,24 @@ class Connection(HttpToolsProtocol):
             rest = rest[room:]
 
     def _check_stuck_body(self) -> None:
-        """Bound what moves nothing: endless trailers and chunk extensions, the rest of a body answered already."""
+        """Limit input that makes no progress: trailers, chunk extensions, the body of an answered request."""
         if self.busy:
             self.refuse(431)
         elif self.unparsed > 2 * self.server_state.limits.max_append_bytes:
             self.cut("413")
 
     def _note_upgrade(self) -> None:
-        """Remember that the parser stops here, because the client offers another protocol."""
+        """Record that the parser stops here because the client offers a protocol upgrade."""
         if self.parser.get_method() == b"CONNECT":
             raise _RefusedError(501)
         self.upgrade = True
 
     def _without_upgrade(self, rest: bytes) -> bytes:
-        """The request again without its offer to change protocol (a server may ignore it: RFC 9110 7.8), and the rest.
+        """Reset the parser and return the request without its upgrade offer, followed by ``rest``.
 
-        The parser gives the body up for the other protocol's: without this, the POST of a client that offers h2c
-        (Java's does) arrives empty, and its body is parsed as the next request.
+        A server may ignore the offer (RFC 9110 7.8), but the parser treats the body as data of the new protocol.
+        Without this, a POST that offers h2c (as Java's client does) would arrive empty, and its body would be parsed as
+        the next request.
         """
         line = b"%s %s HTTP/%s" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())
         self.upgrade = False
@@ -496,7 +496,7 @@ class Connection(HttpToolsProtocol):
         state = self.server_state
         unsent = self.transport.get_write_buffer_size()
         state.hold(self, unsent)
-        if self.taker.is_slow(unsent, now_ms, pressed=state.pressed):
+        if self.slow_reader.is_slow(unsent, now_ms, pressed=state.pressed):
             self.cut("slow_reader")
 
     def _answer_and_linger(self, status: int) -> None:
@@ -509,7 +509,7 @@ class Connection(HttpToolsProtocol):
         if len(lingering) < self.server_state.max_lingering:
             lingering.add(self)
             self.connections.discard(self)
-            if self.transport.can_write_eof():  # With TLS there is no half of an end: the answer says its length.
+            if self.transport.can_write_eof():  # TLS has no half-close, but the response has a content-length.
                 self.transport.write_eof()
         else:
             self.transport.close()

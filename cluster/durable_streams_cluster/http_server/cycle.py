@@ -1,15 +1,10 @@
-"""Small answers that leave together.
+"""One request-response cycle: uvicorn's, changed to use fewer writes.
 
-Appends that shared a batch are answered in one turn of the loop. If each answer was sent as soon as it is made, each
-would wake a client, which takes the processor for a moment and sleeps again before the next answer is ready. So they
-are sent one right after the other, when the turn has made them all: measured with 128 clients on the same machine, half
-as many changes between processes.
+:class:`Exchange` holds the response head until the first body chunk, as the ASGI specification asks. That saves a
+system call and a packet, measured at a third of the CPU time of a small response. ``receive`` is uvicorn's.
+:class:`Cork` batches small responses across connections.
 
-One request and its response: uvicorn's cycle, with answers that leave in one write.
-
-``Exchange`` holds the head of a response until the first piece of its body, as the ASGI specification asks: a system
-call and a packet less each time, measured at a third of the processor time of a small answer. ``receive`` is uvicorn's.
-``tests/cluster/http_server/test_uvicorn_contract.py`` fails when what is replaced here changes upstream.
+``tests/cluster/http_server/test_uvicorn_contract.py`` fails if uvicorn changes something that is replaced here.
 """
 
 import asyncio
@@ -28,35 +23,13 @@ from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.responses import acknowledged
 from durable_streams_cluster.streams.offsets import Offset
 
-
-class Cork:
-    """Of one listener. Whoever writes to one of its connections otherwise, or closes it, calls ``flush`` before."""
-
-    def __init__(self) -> None:
-        self._waiting: list[tuple[asyncio.Transport, bytes]] = []
-
-    def write(self, transport: asyncio.Transport, data: bytes) -> None:
-        """Send ``data`` in the next turn of the loop."""
-        if not self._waiting:
-            asyncio.get_running_loop().call_soon(self.flush)
-        self._waiting.append((transport, data))
-
-    def flush(self) -> None:
-        """Send what waits, now."""
-        if self._waiting:
-            waiting, self._waiting = self._waiting, []
-            for transport, data in waiting:
-                if not transport.is_closing():
-                    transport.write(data)
-
-
 JOIN_BYTES = 128 * 1024
-"""A larger piece of body is not copied to leave together with what frames it."""
+"""A larger body chunk is not copied into one buffer with its framing."""
 CORKED_BYTES = 4 * 1024
-"""A larger answer leaves at once: nobody counts what waits in the cork."""
+"""A larger response is sent immediately, because corked bytes do not count against the response budget."""
 
 _UNTIL_CLOSE = -1
-"""In place of a content-length: the end of the connection ends the body (HTTP/1.0)."""
+"""Content length of a body that ends when the connection closes (HTTP/1.0)."""
 _FRAMING = frozenset({b"content-length", b"transfer-encoding", b"connection"})
 _CONTROLS = bytes({*range(32), 127} - {9})
 
@@ -65,26 +38,53 @@ _random = SystemRandom()
 
 _COMMON = b"".join(b"%s: %s\r\n" % header for header in COMMON)
 _COMMON_FIRST, _COMMON_COUNT = COMMON[0], len(COMMON)
-_FOR_ALL = b"%s: %s\r\n" % _COMMON_FIRST
-"""That the pages of every origin may read an answer."""
+_ALLOW_ANY_ORIGIN = b"%s: %s\r\n" % _COMMON_FIRST
 _BEFORE_OFFSET = _COMMON + b"stream-next-offset: "
 
 _log = logging.getLogger(__name__)
 
 
-class Outlet:
-    """What the responses of one listener share."""
+class Cork:
+    """Delays the small responses of one listener until the next event loop iteration.
+
+    Appends that share a batch are answered in one iteration. If each response were sent immediately, it would wake a
+    client that takes the CPU and sleeps again before the next response is ready. Sending them back to back halved the
+    context switches, measured with 128 clients on the same machine.
+
+    Call ``flush`` before any other write to, or close of, one of the listener's connections.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: list[tuple[asyncio.Transport, bytes]] = []
+
+    def write(self, transport: asyncio.Transport, data: bytes) -> None:
+        """Queue ``data`` for the next event loop iteration."""
+        if not self._waiting:
+            asyncio.get_running_loop().call_soon(self.flush)
+        self._waiting.append((transport, data))
+
+    def flush(self) -> None:
+        """Send all queued data now."""
+        if self._waiting:
+            waiting, self._waiting = self._waiting, []
+            for transport, data in waiting:
+                if not transport.is_closing():
+                    transport.write(data)
+
+
+class ResponseState:
+    """State shared by all responses of one listener."""
 
     def __init__(self, origins: frozenset[bytes] | None) -> None:
         self.date_line = b""
-        """The ``date`` header of every response, made once a second."""
+        """The serialized ``date`` header, refreshed once per second."""
         self.cork = Cork()
         self.origins = origins
-        """Whose pages may read the answers; None: those of all."""
+        """The origins that CORS allows. None allows all."""
 
 
 class Exchange(RequestResponseCycle):
-    """One request and its response."""
+    """One request and its response. Implements both ASGI and ``FastRequest``."""
 
     def __init__(
         self,
@@ -92,12 +92,12 @@ class Exchange(RequestResponseCycle):
         transport: asyncio.Transport,
         flow: FlowControl,
         on_response: Callable[[], None],
-        state: Outlet,
+        state: ResponseState,
         *,
         keep_alive: bool,
         expect_100_continue: bool,
     ) -> None:
-        # Not uvicorn's constructor: it has as much again for its own send.
+        # uvicorn's constructor is skipped: half of its work is only for its own ``send``.
         self.scope = scope
         self.method, self.is_1_0 = scope["method"], scope["http_version"] == "1.0"
         self.transport = transport
@@ -115,15 +115,15 @@ class Exchange(RequestResponseCycle):
         self.chunked_encoding = None
         self.expected_content_length = 0
         self.head = b""
-        """The head of the response, until it leaves."""
-        self._unasked = False
-        """Who sent the head waits to be asked for the body (``100-continue``), and got the answer in place of that."""
+        """The serialized response head, until it is sent."""
+        self._body_declined = False
+        """Whether the client expected ``100 Continue`` and received the final response instead."""
         self.bodiless = False
-        """The response ends with its head, whatever length that tells (RFC 9110 6.4.1)."""
+        """Whether the response has no content, whatever its content-length says (RFC 9110 6.4.1)."""
 
     @property
     def message_event(self) -> asyncio.Event:  # type: ignore[override]
-        """What ``receive`` waits for; most small requests end without."""
+        """The event that ``receive`` waits for. Created lazily, because most small requests never need it."""
         if self._event is None:
             self._event = asyncio.Event()
             if self.body or not self.more_body or self.disconnected or self.response_complete:
@@ -131,12 +131,12 @@ class Exchange(RequestResponseCycle):
         return self._event
 
     def notify(self) -> None:
-        """There is something for ``receive``."""
+        """Wake a pending ``receive``."""
         if self._event is not None:
             self._event.set()
 
     async def run_asgi(self, app: ASGI3Application) -> None:
-        """Run the application; whatever it does, the client gets a whole answer or a connection that ends."""
+        """Run the application. The client gets either a complete response or a closed connection."""
         scope = self.scope
         scope["extensions"] = offering(self.push)
         failure: Exception | None = None
@@ -146,19 +146,19 @@ class Exchange(RequestResponseCycle):
             self.transport.close()
             return
         except asyncio.CancelledError:
-            self.transport.abort()  # The drain's time was up.
+            self.transport.abort()  # The drain timed out.
             raise
         except Exception as error:
             failure = error
         finally:
-            scope.pop("extensions", None)  # A circle, with this exchange in it.
+            scope.pop("extensions", None)  # Breaks a reference cycle through this exchange.
         if failure is None and not (self.response_complete or self.disconnected):
             failure = RuntimeError("the application ended before its answer did")
         if failure is not None:
             self.fail(failure)
 
     def fail(self, error: Exception) -> None:
-        """See ``Direct``."""
+        """Log the error, then respond with 500 or, if the head was already sent, close the connection."""
         request_id = self._request_id()
         fields = {"fields": {"request_id": request_id.decode()}}
         _log.error("a request failed: %s %s", self.method, self.scope["path"], exc_info=error, extra=fields)
@@ -175,12 +175,12 @@ class Exchange(RequestResponseCycle):
         self._write(body, more_body=False)
 
     def _request_id(self) -> bytes:
-        """The one that came with it, from a proxy perhaps, or one of its own."""
+        """Return the request's ``x-request-id`` if it is valid, otherwise a random ID."""
         given = next((value for name, value in self.scope["headers"] if name == b"x-request-id"), b"")
         return given if _REQUEST_ID.fullmatch(given) else b"%016x" % _random.getrandbits(64)
 
     def answer(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
-        """See ``Direct``."""
+        """Send a complete response, corked if it is small."""
         if self.disconnected:
             return
         self._start(status, headers)
@@ -192,7 +192,7 @@ class Exchange(RequestResponseCycle):
             self._write(body, more_body=False)
 
     def acknowledge(self, offset: Offset) -> None:
-        """See ``Direct``."""
+        """Send the 204 for a plain append, from preserialized headers if possible."""
         state = self.state
         if self.disconnected or not self.keep_alive or state.origins is not None:
             self.answer(204, acknowledged(offset), b"")
@@ -203,9 +203,9 @@ class Exchange(RequestResponseCycle):
         self._complete()
 
     async def send(self, message: ASGISendEvent) -> None:
-        """See ASGI. Waits until the client has taken this and what was sent before; does nothing once it left.
+        """Send an ASGI message and wait until the transport has drained. Do nothing after a disconnect.
 
-        The end of a response is not waited for. Whoever waits here holds what is not taken, and no second copy of it.
+        The last message of a response is not waited for. While waiting, only the transport holds the body.
         """
         if self.flow.write_paused and not self.disconnected:
             await self.flow.drain()
@@ -222,7 +222,7 @@ class Exchange(RequestResponseCycle):
             raise RuntimeError(f"unexpected ASGI message {message['type']!r}")
 
     def push(self, body: bytes, chunk: bytes) -> bool:
-        """See ``fanout.Push``: a piece of a body that does not end with it, between two ``send``."""
+        """Write a non-final body chunk between two ``send`` calls; see ``fanout.Push``."""
         if self.flow.write_paused or self.disconnected or self.head or self.response_complete:
             return False
         self.transport.write(chunk if self.chunked_encoding else body)
@@ -231,7 +231,7 @@ class Exchange(RequestResponseCycle):
     def _start(self, status: int, headers: Iterable[tuple[bytes, bytes]]) -> None:
         headers = headers if isinstance(headers, list) else list(headers)
         common = b""
-        if headers and headers[0] is _COMMON_FIRST:  # All of COMMON follow, made into lines before.
+        if headers and headers[0] is _COMMON_FIRST:  # Starts with COMMON, which is preserialized.
             common, headers = self._common(), headers[_COMMON_COUNT:]
         closing = False
         given = b""
@@ -239,7 +239,7 @@ class Exchange(RequestResponseCycle):
             given += b"%s: %s\r\n" % (name, value)
             if name in _FRAMING:
                 closing |= self._frame(name, value)
-        # One pass over the head finds any control character beside our line ends: no value can add a header.
+        # One pass over the head finds any control character other than our CRLFs (header injection).
         if len(given) - len(given.translate(None, _CONTROLS)) != 2 * len(headers):
             raise RuntimeError("control character in a response header")
         more = b""
@@ -253,7 +253,7 @@ class Exchange(RequestResponseCycle):
             else:
                 self.keep_alive, self.expected_content_length = False, _UNTIL_CLOSE
         if self.waiting_for_100_continue and self.more_body and not self.body:
-            self._unasked, self.keep_alive = True, False  # What comes next may be that body, or another request.
+            self._body_declined, self.keep_alive = True, False  # The next bytes could be a body or a request.
         if not self.keep_alive and not closing:
             more += b"connection: close\r\n"
         self.head = b"".join((STATUS_LINE[status], self.state.date_line, common, given, more, b"\r\n"))
@@ -264,13 +264,13 @@ class Exchange(RequestResponseCycle):
         origins = self.state.origins
         if origins is None:
             return _COMMON
-        # Which page asks is in the answer: nobody may keep it for another one.
-        asks = next((value for name, value in self.scope["headers"] if name == b"origin"), None)
-        named = b"%s: %s\r\n" % (_COMMON_FIRST[0], asks) if asks in origins else b""
-        return _COMMON.replace(_FOR_ALL, b"vary: origin\r\n" + named)
+        # The response names the origin, so caches must not reuse it for another one.
+        origin = next((value for name, value in self.scope["headers"] if name == b"origin"), None)
+        named = b"%s: %s\r\n" % (_COMMON_FIRST[0], origin) if origin in origins else b""
+        return _COMMON.replace(_ALLOW_ANY_ORIGIN, b"vary: origin\r\n" + named)
 
     def _frame(self, name: bytes, value: bytes) -> bool:
-        """Note what a header says of the framing; True when it closes the connection."""
+        """Apply a framing header. Return True if it closes the connection."""
         if name == b"content-length":
             self.chunked_encoding = False
             self.expected_content_length = int(value)
@@ -302,12 +302,12 @@ class Exchange(RequestResponseCycle):
     def _complete(self) -> None:
         self.response_complete = True
         self.notify()
-        if not self.keep_alive and (self._unasked or not self.more_body):
-            self.transport.close()  # Else when the rest of the body is here: a reset would overtake the answer.
+        if not self.keep_alive and (self._body_declined or not self.more_body):
+            self.transport.close()  # Otherwise close after the body: a reset could overtake the response.
         self.on_response()
 
     def _measured(self, body: bytes, *, more_body: bool) -> bytes:
-        """Return what of ``body`` is to be sent, checked against content-length."""
+        """Return the bytes of ``body`` to send, after checking them against content-length."""
         if self.bodiless:
             return b""
         if self.expected_content_length == _UNTIL_CLOSE:

@@ -23,7 +23,7 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_server.connection import Connection, SharedState
-from durable_streams_cluster.net.listener import Acceptor, Secured, bound_unsent, listen
+from durable_streams_cluster.net.listener import Acceptor, TlsProvider, bound_unsent, listen
 from durable_streams_cluster.telemetry.metrics import Collector, Metric, counter, gauge
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
@@ -52,7 +52,7 @@ class HttpServer:
         name: str = "http",
         clock: Clock | None = None,
         shares_port: bool = False,
-        secured: Secured | None = None,
+        secured: TlsProvider | None = None,
     ) -> None:
         """Not started yet.
 

@@ -1,1 +1,9 @@
-"""The net package."""
+"""Sockets and TLS, shared by the HTTP, gRPC and peer listeners.
+
+Modules:
+    listener: Listening sockets and the accept loop.
+    tls: TLS contexts from PEM files, reloaded when the files change.
+    pki: A private certificate authority for clusters that have none.
+
+May depend on ``config`` and the packages below it.
+"""

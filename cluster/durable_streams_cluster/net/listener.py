@@ -1,10 +1,10 @@
-"""Memory that is free, and that the C library holds on to.
+"""Listening sockets, and an accept loop that survives running out of file descriptors.
 
-Listening at every address of a host, and accepting connections for as long as there are file descriptors for them.
+No event loop's own server handles EMFILE and ENFILE. libuv before 1.49 reports the error, and uvloop then closes the
+listener permanently, which leaves the node unreachable. Later versions retry in a busy loop, as asyncio does, with a
+traceback each time.
 
-Done here and not by the event loop's server, because none survives the moment at which the process or the machine has
-no descriptor left (EMFILE, ENFILE). libuv before 1.49 reports it, and uvloop then closes the listener for good: a node
-that nobody can reach. Later ones try again at once, and for ever, as asyncio's does, with a traceback each time.
+The accept loop also limits concurrent TLS handshakes and returns the memory that they leave behind.
 """
 
 import asyncio
@@ -20,57 +20,67 @@ from typing import Any, Protocol
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import ACCEPT_BATCH
 
-_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-
-
-def give_back() -> None:
-    """Return free memory to the system: 10 ms for half a gigabyte. Does nothing where the C library is not glibc."""
-    if _trim is not None:
-        _trim(0)
-
-
 BACKLOG = 2048
-"""Connections that the kernel holds until they are accepted."""
+"""Connections that the kernel queues until they are accepted."""
 RETRY_S = 0.5
-"""After an accept that failed; until then connections wait in the backlog."""
+"""Delay after a failed accept. Meanwhile, connections wait in the backlog."""
 HANDSHAKE_S = 5.0
-"""Whoever has not agreed by then on how to encrypt is in the way."""
-MAX_AGREEING = 1000
-"""While a connection agrees on how to encrypt it takes some 50 KB, most of them OpenSSL's; later half of it."""
-TIDY_EVERY = 1000
-"""After so many connections that are encrypted, free memory is returned. uvloop takes 256 KB for each, of which a few
-pages are used, and others the next time: left alone, a node grows by up to all of it, and ends by looking as if it
-leaked."""
-CROWD = 100
-"""So many that agree at a time leave much behind: it is returned as soon as the last has agreed, or left."""
+"""Timeout of a TLS handshake."""
+MAX_HANDSHAKES = 1000
+"""Concurrent TLS handshakes. Each takes about 50 KB, mostly in OpenSSL; an established connection takes half of
+that."""
+TRIM_EVERY = 1000
+"""Trim the heap after this many TLS connections. uvloop allocates 256 KB for each and touches a few pages, different
+ones on each reuse. Without trimming, resident memory grows towards the full size and looks like a leak."""
+BURST_HANDSHAKES = 100
+"""After more concurrent handshakes than this, trim the heap as soon as the last one ends."""
 LAST_BATCHES = 128
-"""At the end, so many batches are taken at most: as much as the backlog holds."""
+"""Batches accepted on close: enough to empty the backlog."""
 
 _TCP_NOTSENT_LOWAT = 25
-"""Of ``linux/tcp.h``, since 3.12. A Python that was built for older kernels, as conda-forge's is, lacks the name."""
-_NOTHING = frozenset({errno.EAGAIN, errno.EWOULDBLOCK, errno.EINTR})
-_GONE = frozenset(
+"""From ``linux/tcp.h`` (3.12 and later). Python builds for older kernels, such as conda-forge's, lack the constant."""
+_WOULD_BLOCK = frozenset({errno.EAGAIN, errno.EWOULDBLOCK, errno.EINTR})
+_CONNECTION_ERRORS = frozenset(
     {
         *(errno.ECONNABORTED, errno.EPROTO, errno.ENOPROTOOPT, errno.EOPNOTSUPP, errno.EPERM),
         *(errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENONET, errno.ETIMEDOUT),
     }
 )
-"""What is wrong with one connection only: Linux hands its network errors on here (accept(2))."""
+"""Errors that concern only one connection. Linux reports pending network errors through accept(2)."""
+
+_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
 
 _log = logging.getLogger(__name__)
 
 
-class Secured(Protocol):
-    """Whose connections are encrypted (``certificates``)."""
+def trim_heap() -> None:
+    """Return free heap memory to the system (10 ms for 500 MB). Do nothing unless the C library is glibc."""
+    if _malloc_trim is not None:
+        _malloc_trim(0)
+
+
+class TlsProvider(Protocol):
+    """A source of server-side TLS contexts, such as ``tls.Certificates``."""
 
     @property
     def incoming(self) -> ssl.SSLContext:
-        """For the next one."""
+        """The context for the next accepted connection."""
         ...
 
 
 class Acceptor:
-    """Takes connections from one listening socket, which it owns; ``protocol`` makes the protocol of each."""
+    """Accepts connections from one listening socket, which it owns.
+
+    Args:
+        name: The listener's name, for logs.
+        listener: A non-blocking listening socket.
+        protocol: Creates the protocol of each connection.
+        retry_s: Delay after a failed accept.
+        secured: None disables TLS.
+        room: Returns how many more connections the server allows. TLS connections beyond that are closed before the
+            handshake. Plaintext connections are always passed on, so that the protocol can send an error.
+
+    """
 
     def __init__(
         self,
@@ -79,13 +89,9 @@ class Acceptor:
         protocol: Callable[[], asyncio.Protocol],
         retry_s: float = RETRY_S,
         *,
-        secured: Secured | None = None,
-        room: Callable[[], int] = lambda: 1,
+        secured: TlsProvider | None,
+        room: Callable[[], int],
     ) -> None:
-        """``secured``: None: not encrypted; ``room``: for so many more connections, which take a while to agree.
-
-        Connections that are not encrypted are all handed on: who is one too many may be told.
-        """
         self._name = name
         self._listener = listener
         self._protocol = protocol
@@ -96,20 +102,20 @@ class Acceptor:
         self._retry: asyncio.TimerHandle | None = None
         self._failing = False
         self._closed = False
-        self._beginning: set[asyncio.Task[None]] = set()
-        self._agreeing: dict[asyncio.Task[None], socket.socket] = {}
-        """Those of them that are still to agree on how to encrypt, the oldest first."""
-        self._encrypted, self._crowd = 0, False
-        """How many, and whether there were many at a time, since free memory was returned."""
+        self._connecting: set[asyncio.Task[None]] = set()
+        self._handshakes: dict[asyncio.Task[None], socket.socket] = {}
+        """The connections that are in a TLS handshake, oldest first."""
+        self._tls_accepted, self._had_burst = 0, False
+        """TLS connections since the last trim, and whether they included a burst."""
 
     def start(self) -> None:
-        """Begin."""
+        """Start accepting."""
         self._loop.add_reader(self._listener, self._accept)
 
     def close(self) -> None:
-        """Accept no more, and free the port.
+        """Stop accepting and release the port.
 
-        What the kernel holds is taken first: closing the listener resets it, with the requests that came along.
+        The backlog is accepted first, because closing the socket would reset those connections and their requests.
         """
         if self._closed:
             return
@@ -123,57 +129,57 @@ class Acceptor:
             self._retry.cancel()
 
     async def settle(self) -> None:
-        """Return when all that was accepted has its protocol."""
-        await asyncio.gather(*self._beginning)
+        """Wait until every accepted connection has its protocol or has failed."""
+        await asyncio.gather(*self._connecting)
 
     def _accept(self) -> bool:
-        """Take a batch; whether there may be more."""
+        """Accept one batch. Return whether more connections may be waiting."""
         for _ in range(ACCEPT_BATCH):
             try:
                 connection, _ = self._listener.accept()
             except OSError as error:
-                if error.errno in _NOTHING:
+                if error.errno in _WOULD_BLOCK:
                     return False
-                if error.errno in _GONE:
+                if error.errno in _CONNECTION_ERRORS:
                     continue
                 self._pause(error)
                 return False
             if self._failing:
                 self._failing = False
                 _log.info("%s: accepting connections again", self._name)
-            if self._secured is not None and len(self._beginning) >= self._room():
+            if self._secured is not None and len(self._connecting) >= self._room():
                 connection.close()
                 continue
             connection.setblocking(False)
-            task = self._loop.create_task(self._begin(connection))
-            self._beginning.add(task)
-            task.add_done_callback(self._begun)
+            task = self._loop.create_task(self._connect(connection))
+            self._connecting.add(task)
+            task.add_done_callback(self._on_connected)
             if self._secured is not None:
-                self._agreeing[task] = connection
-                self._encrypted += 1
-                self._crowd |= len(self._agreeing) > CROWD
-                if self._encrypted >= TIDY_EVERY:
-                    self._tidy()
-                if len(self._agreeing) > MAX_AGREEING:
-                    self._give_up_oldest()
+                self._handshakes[task] = connection
+                self._tls_accepted += 1
+                self._had_burst |= len(self._handshakes) > BURST_HANDSHAKES
+                if self._tls_accepted >= TRIM_EVERY:
+                    self._trim()
+                if len(self._handshakes) > MAX_HANDSHAKES:
+                    self._abort_oldest_handshake()
         return True
 
-    def _begun(self, task: asyncio.Task[None]) -> None:
-        self._beginning.discard(task)
-        if self._agreeing.pop(task, None) and not self._agreeing and self._crowd:
-            self._tidy()
+    def _on_connected(self, task: asyncio.Task[None]) -> None:
+        self._connecting.discard(task)
+        if self._handshakes.pop(task, None) and not self._handshakes and self._had_burst:
+            self._trim()
 
-    def _tidy(self) -> None:
-        self._encrypted, self._crowd = 0, False
-        give_back()
+    def _trim(self) -> None:
+        self._tls_accepted, self._had_burst = 0, False
+        trim_heap()
 
-    def _give_up_oldest(self) -> None:
-        """Who means it has agreed before a thousand others came; who stays silent makes room."""
-        connection = self._agreeing.pop(next(iter(self._agreeing)))
-        with contextlib.suppress(OSError):  # It is gone already.
+    def _abort_oldest_handshake(self) -> None:
+        """Make room for a new handshake. A real client finishes before ``MAX_HANDSHAKES`` others arrive."""
+        connection = self._handshakes.pop(next(iter(self._handshakes)))
+        with contextlib.suppress(OSError):  # Already disconnected.
             connection.shutdown(socket.SHUT_RDWR)
 
-    async def _begin(self, connection: socket.socket) -> None:
+    async def _connect(self, connection: socket.socket) -> None:
         secured = self._secured
         try:
             if secured is None:
@@ -182,13 +188,13 @@ class Acceptor:
                 await self._loop.connect_accepted_socket(
                     self._protocol, connection, ssl=secured.incoming, ssl_handshake_timeout=HANDSHAKE_S
                 )
-        except OSError as error:  # It is gone already; or nobody who speaks TLS, or is believed.
+        except OSError as error:  # Disconnected, not TLS, or an untrusted certificate.
             _log.debug("%s: a connection ended as it began: %s", self._name, error)
             connection.close()
 
     def _pause(self, error: OSError) -> None:
-        """Leave connections where they are; whatever fails would fail again at once."""
-        if not self._failing:  # said once for all of the time that it lasts
+        """Stop accepting for ``retry_s``, because an immediate retry would fail again."""
+        if not self._failing:  # Log once per outage.
             self._failing = True
             _log.warning("%s: cannot accept connections: %s; they wait until that is over", self._name, error.strerror)
         self._loop.remove_reader(self._listener)
@@ -200,16 +206,16 @@ class Acceptor:
 
 
 async def listen(name: str, host: str, port: int, prepare: Callable[[socket.socket], None]) -> list[socket.socket]:
-    """Open a listening socket per address that ``host`` stands for (localhost is often two), on one port.
+    """Open one listening socket per address of ``host`` (localhost often has two), all on the same port.
 
     Args:
-        name: Of the listener, for the error.
-        host: A name or an address.
-        port: 0: the system picks one, the same for all.
-        prepare: Sets options that the accepted connections inherit.
+        name: The listener's name, for the error message.
+        host: A host name or an address.
+        port: 0 lets the system choose.
+        prepare: Sets socket options that accepted connections inherit.
 
     Raises:
-        ConfigError: the address cannot be had.
+        ConfigError: The address cannot be bound.
 
     """
     sockets: list[socket.socket] = []
@@ -234,9 +240,9 @@ async def listen(name: str, host: str, port: int, prepare: Callable[[socket.sock
     return sockets
 
 
-def bound_unsent(tcp: socket.socket, most_bytes: int) -> None:
-    """Let the kernel take no more while it holds so much that is not sent yet; a listener hands that down."""
-    tcp.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, most_bytes)
+def bound_unsent(tcp: socket.socket, max_bytes: int) -> None:
+    """Limit the unsent bytes that the kernel buffers. Accepted sockets inherit the limit from a listener."""
+    tcp.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, max_bytes)
 
 
 def _listen(family: int, address: tuple[Any, ...], prepare: Callable[[socket.socket], None]) -> socket.socket:
@@ -245,7 +251,7 @@ def _listen(family: int, address: tuple[Any, ...], prepare: Callable[[socket.soc
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         prepare(listener)
         if family == socket.AF_INET6:
-            # The wildcard takes IPv4 as well, as people expect of [::]; other addresses are what they say.
+            # The wildcard takes IPv4 as well, as people expect of [::]; other addresses are IPv6 only.
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, address[0] != "::")
         listener.bind(address)
         listener.setblocking(False)

@@ -49,7 +49,7 @@ class Certificates:
 
     @property
     def outgoing(self) -> ssl.SSLContext:
-        """To a peer. Who listens is found out by its name in the cluster, at any address (``runtime.greeting``)."""
+        """To a peer. Who listens is found out by its name in the cluster, at any address (``transport.handshake``)."""
         assert self._outgoing is not None, "nobody vouches for the other end"
         return self._outgoing
 

@@ -1,6 +1,14 @@
-"""What the node says of itself: logs, metrics, health.
+"""Metrics, health probes, logs and traces.
 
-Read ``metrics`` (plain numbers that the shell counts up, read when somebody scrapes), then ``health`` (the ops
-listener), then ``logs`` (set up once, by ``cli``). Nothing here is global: ``node`` makes one ``Metrics`` and hands it
-out.
+Metrics are not global: the composition root creates one ``Metrics``, and each subsystem registers a collector with it.
+
+Modules:
+    metrics: The Prometheus registry and the shared hot-path counters.
+    health: The ops application: ``/livez``, ``/readyz`` and ``/metrics``.
+    logs: Log formatting and setup.
+    diagnostics: Process state for support bundles.
+    tracing: The entry point for optional tracing.
+    otel, otlp_exporter: Span creation and export. They need the ``otel`` extra.
+
+May depend on ``config`` and the packages below it.
 """

@@ -1,4 +1,4 @@
-"""What this process is and does, as texts for whoever looks for the cause of a trouble."""
+"""Text reports on the state of this process, for troubleshooting."""
 
 import asyncio
 import importlib.metadata

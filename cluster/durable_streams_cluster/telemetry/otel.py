@@ -1,7 +1,7 @@
 """Traces: what took how long on the way of one request, as spans of OpenTelemetry. The door to it.
 
 Loaded only where traces are asked for (``tracing``). Where spans go is not its business: processes of ours have
-``span_export``, and an embedded node leaves that to its program.
+``otlp_exporter``, and an embedded node leaves that to its program.
 """
 
 import contextlib

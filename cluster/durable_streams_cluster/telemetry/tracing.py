@@ -1,9 +1,8 @@
-"""Traces, where they are asked for (the setting ``traces``). Nothing of OpenTelemetry is loaded elsewhere."""
+"""Optional tracing. OpenTelemetry is imported only if the ``traces`` setting is on."""
 
 import contextlib
-import importlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from durable_streams_cluster.common.errors import ConfigError
 
@@ -12,29 +11,38 @@ if TYPE_CHECKING:
 
 
 def traces(*, wanted: bool) -> "Traces | None":
-    """What makes the spans of a node or a gateway. Raises ConfigError: OpenTelemetry is not installed."""
-    return _load("otel").Traces() if wanted else None
+    """Return a span factory, or None if tracing is off. Raises ConfigError if OpenTelemetry is not installed."""
+    if not wanted:
+        return None
+    try:
+        from durable_streams_cluster.telemetry.otel import Traces
+    except ImportError as error:
+        raise _not_installed(error) from error
+    return Traces()
 
 
 @contextlib.contextmanager
 def exported(service: str) -> Iterator[None]:
-    """Let spans of this process leave for the length of a block, under this name; empty: there are none.
+    """Export this process's spans over OTLP for the duration of the block. An empty service name exports nothing.
 
     Raises:
         ConfigError: OpenTelemetry is not installed.
 
     """
-    end = _load("otlp_exporter").export(service) if service else None
+    if not service:
+        yield
+        return
+    try:
+        from durable_streams_cluster.telemetry.otlp_exporter import export
+    except ImportError as error:
+        raise _not_installed(error) from error
+    shutdown = export(service)
     try:
         yield
     finally:
-        if end is not None:
-            end()
+        shutdown()
 
 
-def _load(name: str) -> Any:
-    try:
-        return importlib.import_module(f"durable_streams_cluster.telemetry.{name}")
-    except ImportError as error:
-        install = "pip install 'durable-streams-cluster[otel]'"
-        raise ConfigError(f"traces: OpenTelemetry is not here ({error}): {install}, or leave traces off") from error
+def _not_installed(error: ImportError) -> ConfigError:
+    install = "pip install 'durable-streams-cluster[otel]'"
+    return ConfigError(f"traces: OpenTelemetry is not installed ({error}): run {install}, or turn traces off")

@@ -161,7 +161,7 @@ class Connection(asyncio.Protocol):
         """See ``asyncio.Protocol``."""
         self.transport = cast("asyncio.Transport", transport)  # uvloop's is none by name
         # What a heartbeat may stand behind: so much in the kernel, and what is under way.
-        self.transport.set_write_buffer_limits(high=1, low=0)  # Not 0: see ``gateway.connection``.
+        self.transport.set_write_buffer_limits(high=1, low=0)  # Not 0: see ``http_server.connection``.
         bound_unsent(transport.get_extra_info("socket"), self.limits.urgent_bytes)
         self._heard_s = self._loop.time()
         self._look_in(self.limits.keepalive_s)

@@ -1,4 +1,4 @@
-"""A server on loopback for the tests of ``gateway.serve``: raw clients, and time that the test moves."""
+"""A server on loopback for the tests of ``http_server.server``: raw clients, and time that the test moves."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""What ``gateway.connection`` and ``gateway.exchange`` take from uvicorn, held still.
+"""What ``http_server.connection`` and ``http_server.cycle`` take from uvicorn, held still.
 
 A failure here means that the pinned server changed under our overrides. Read the difference of the named method, carry
 over what matters (a fix, a new attribute), then put the new digest into the table.
@@ -20,7 +20,7 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResp
 from uvicorn.server import ServerState
 
 from durable_streams_cluster.http_server.connection import Connection
-from durable_streams_cluster.http_server.cycle import JOIN_BYTES, Exchange, Outlet
+from durable_streams_cluster.http_server.cycle import JOIN_BYTES, Exchange, ResponseState
 
 # Methods of uvicorn that ours replace, extend or count on; the digest is of their source text.
 UPSTREAM: dict[type, dict[str, str]] = {
@@ -137,7 +137,7 @@ class Wire(asyncio.Transport):
 def exchange(wire: Wire, method: str = "GET") -> Exchange:
     scope = cast("Any", {"method": method, "http_version": "1.1", "path": "/"})
     return Exchange(
-        scope, wire, FlowControl(wire), lambda: None, Outlet(None), keep_alive=True, expect_100_continue=False
+        scope, wire, FlowControl(wire), lambda: None, ResponseState(None), keep_alive=True, expect_100_continue=False
     )
 
 

@@ -13,7 +13,6 @@ from typing import Any, cast
 import pytest
 import uvloop
 
-from durable_streams_cluster.net import listener as listening
 from durable_streams_cluster.net.listener import Acceptor
 from tests.cluster.http_server.harness import until
 
@@ -51,7 +50,7 @@ class Hello(asyncio.Protocol):
 async def accepting(
     listener: Listener, retry_s: float, protocol: Callable[[], asyncio.Protocol] = Hello
 ) -> AsyncIterator[Acceptor]:
-    acceptor = Acceptor("http", cast("socket.socket", listener), protocol, retry_s)
+    acceptor = Acceptor("http", cast("socket.socket", listener), protocol, retry_s, secured=None, room=lambda: 1)
     acceptor.start()
     try:
         yield acceptor
@@ -146,8 +145,8 @@ def test_the_port_is_free_after_the_close_also_while_it_waits() -> None:
 
 def test_memory_is_returned_when_the_last_of_a_crowd_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
     returned: list[bool] = []
-    monkeypatch.setattr(listening, "CROWD", 3)
-    monkeypatch.setattr(listening, "give_back", lambda: returned.append(True))
+    monkeypatch.setattr("durable_streams_cluster.net.listener.BURST_HANDSHAKES", 3)
+    monkeypatch.setattr("durable_streams_cluster.net.listener.trim_heap", lambda: returned.append(True))
 
     class Counted:
         asked = 0

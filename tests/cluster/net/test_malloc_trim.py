@@ -4,7 +4,7 @@ import ctypes
 
 import pytest
 
-from durable_streams_cluster.net.listener import give_back
+from durable_streams_cluster.net.listener import trim_heap
 from tests.support.server_process import resident_mb
 
 LIBRARY = ctypes.CDLL(None)
@@ -23,6 +23,6 @@ def test_what_is_free_before_something_used_is_returned() -> None:
     for piece in pieces:
         LIBRARY.free(piece)
     before = resident_mb()
-    give_back()
+    trim_heap()
     assert before - resident_mb() > PIECES * PIECE / 2**20 / 2
     LIBRARY.free(last)

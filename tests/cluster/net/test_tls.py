@@ -92,7 +92,7 @@ async def test_a_client_shows_who_it_is_or_does_not_get_in(tmp_path: Path) -> No
 
 @looped
 async def test_who_says_nothing_makes_room_for_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "MAX_AGREEING", 3)
+    monkeypatch.setattr(listener, "MAX_HANDSHAKES", 3)
     office = Office(tmp_path)
     async with serving(Certificates(office.files("node"))) as server, AsyncExitStack() as stack:
         silent = []

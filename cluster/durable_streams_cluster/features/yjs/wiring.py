@@ -21,7 +21,7 @@ def _serve_documents(context: NodeContext | GatewayContext) -> Contribution:
 
     def http_routes(gateway: Gateway) -> HttpRoutes:
         live = LiveReads(rooms, gateway.budget, limits, clock, context.rng, context.metrics)
-        gateway.visitors.on_change(live.judge_again)
+        gateway.auth.on_change(live.reauthenticate)
         presence = Presence(gateway, streams, rooms, live, clock)
         writing = Writing(streams, checker, limits, clock)
         return HttpRoutes(apis={PREFIX: YjsApi(gateway, streams, writing, presence, gateway.budget, limits, clock)})
