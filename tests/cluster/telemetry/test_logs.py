@@ -48,10 +48,10 @@ def test_text_forges_nothing() -> None:
     assert all(char.isprintable() or char == "\n" for char in text)
     first, second, *trace = text.splitlines()
     assert (
-        " INFO    gateway.app: append to a\\r\\n2024-01-01 INFO forged\\x1b[2J\\x85\\u2028\\u202e\\ud800\\x00 path=a"
+        " INFO    http_api.app: append to a\\r\\n2024-01-01 INFO forged\\x1b[2J\\x85\\u2028\\u202e\\ud800\\x00 path=a"
         in first
     )
-    assert " ERROR   gateway.app: failed" in second
+    assert " ERROR   http_api.app: failed" in second
     assert trace == ["    RuntimeError: a\\r", "    2024-01-01 INFO forged\\x1b[2J\\x85\\u2028\\u202e\\ud800\\x00"]
     text.encode("utf-8")
 
