@@ -1,12 +1,12 @@
 """A cluster of production nodes in one process, on a loop whose time jumps, under faults that a seed draws.
 
 What runs is what ships: ``Replica``, ``Driver``, ``Lifetimes``, ``LocalStreams``, ``Jobs``, ``GatewayApp``, and of a
-node's way into its cluster ``Birth`` and ``Belonging``. What is in place of the world: the loop (``loop``: processes
-that are killed, paused, with fast and slow clocks), the disk (``disk``: syncs that take time, stall or fail; a power
-cut that leaves what was synced and a prefix of the rest; values that went bad), the network (``network``: delay,
-loss, repetition, disorder, cuts of any direction, streams that break, addresses that change). One level is enough:
-with the production driver a seed of 500 acknowledged writes takes some 0.9 s, of which the simulated parts are a
-third.
+node's way into its cluster ``PeerEndpoint`` and ``MembershipManager``. What is in place of the world: the loop
+(``loop``: processes that are killed, paused, with fast and slow clocks), the disk (``disk``: syncs that take time,
+stall or fail; a power cut that leaves what was synced and a prefix of the rest; values that went bad), the network
+(``network``: delay, loss, repetition, disorder, cuts of any direction, streams that break, addresses that change). One
+level is enough: with the production driver a seed of 500 acknowledged writes takes some 0.9 s, of which the simulated
+parts are a third.
 
 A seed draws its size (1, 3 or 5 nodes that begin the cluster; one alone is joined by two), its clocks, links, limits
 and clients, and a few kinds of faults (``faults``, ``elections``, ``churn``: nodes come and go, up to six of them,

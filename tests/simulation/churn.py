@@ -31,7 +31,7 @@ async def ask_for(world: "World", wish: Asked) -> bool:
         return False
 
     async def change(life: Life) -> ChangeReply:
-        return await life.belonging.change(wish, "", handed_on=False)
+        return await life.endpoint.change(wish, "", handed_on=False)
 
     with contextlib.suppress(BrokenConnection, TimeoutError, ClusterError):
         reply = await asyncio.wait_for(life.ask(lambda: change(life), 0.001, 0.001), ASKS_S)

@@ -6,6 +6,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from durable_streams_cluster.api.interface import Controls
+from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
@@ -15,7 +16,9 @@ from durable_streams_cluster.features.state.compactor import Compaction
 from durable_streams_cluster.features.subscriptions.wiring import Subscribing
 from durable_streams_cluster.features.yjs.compactor import Documents
 from durable_streams_cluster.http_api.app import GatewayApp
-from durable_streams_cluster.membership.manager import Belonging
+from durable_streams_cluster.membership.endpoint import PeerEndpoint
+from durable_streams_cluster.membership.join import JoinResult
+from durable_streams_cluster.membership.manager import MembershipManager
 from durable_streams_cluster.raft import FEATURE_LEVEL, RaftCore, Role
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.replica.cluster_time import Now
@@ -78,13 +81,13 @@ class Clock:
 
 
 class Contacts:
-    """Questions to a peer's listener, one call each: in place of ``runtime.peer_asking.Contacts``."""
+    """Questions to a peer's listener, one call each: in place of ``PeerRpcClient``."""
 
     def __init__(self, life: "Life") -> None:
         self._life = life
 
     async def introduce(self, address: str, said: Said) -> Said:
-        async def ask(there: Belonging) -> Said:
+        async def ask(there: PeerEndpoint) -> Said:
             return there.introduced(said)
 
         return await self._ask(address, ask, INTRODUCE_S)
@@ -92,7 +95,7 @@ class Contacts:
     async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> ChangeReply:
         return await self._ask(address, lambda there: there.change(wish, cluster, handed_on=handed_on), CHANGE_S)
 
-    async def _ask(self, address: str, what: Callable[[Belonging], Awaitable[T]], within_s: float) -> T:
+    async def _ask(self, address: str, what: Callable[[PeerEndpoint], Awaitable[T]], within_s: float) -> T:
         node, network = self._life.node, self._life.node.world.network
         place, delay_s = parse_address(address), node.random.uniform(0.0005, 0.005)
         await asyncio.sleep(delay_s)
@@ -102,7 +105,7 @@ class Contacts:
         life = there.life
         try:
             async with asyncio.timeout(within_s):
-                answer: T = await life.ask(lambda: what(life.belonging), 0.0, delay_s)
+                answer: T = await life.ask(lambda: what(life.endpoint), 0.0, delay_s)
         except (BrokenConnection, TimeoutError) as error:
             raise ConnectionError(f"{address} does not answer") from error
         if network.at(place, node.name) is not there:
@@ -126,12 +129,14 @@ class Life:
         self.metrics = Metrics()
         self._clock = Clock(node, node.random.randrange(10**6))
         self._former = node.identity if node.marked else None
-        self.belonging = Belonging(
-            node.new_identity() if node.marked else node.own_identity(),
-            node.name,
-            self._keep,
-            Contacts(self),
-            lambda identity, handlers: Port(self, parse_address(node.address), identity, handlers),
+        self._membership = Deferred[MembershipManager]()
+        self.endpoint = PeerEndpoint(
+            stored=node.new_identity() if node.marked else node.own_identity(),
+            advertise_host=node.name,
+            persist=self._keep,
+            rpc=Contacts(self),
+            create_transport=lambda identity, handlers: Port(self, parse_address(node.address), identity, handlers),
+            manager=self._membership,
         )
         self.serves = False
         """Whether it is of a cluster and answers clients; the rest of its parts are there then only."""
@@ -148,17 +153,17 @@ class Life:
     async def run(self) -> None:
         """As ``node.Node.start`` does."""
         node = self.node
-        await self.belonging.start()
+        await self.endpoint.transport.start()
         if self._former is None:
-            stored = await self.belonging.be_born(node.initial, node.join)
+            joined = await self.endpoint.bootstrap_or_join(node.initial, node.join)
         else:
             others = [address for name, address in node.initial.items() if name != node.name]
             asked = dict.fromkeys([*others, *node.join, *(address for _, address in self._former.others)])
-            stored = await self.belonging.be_born({}, list(asked), self._former.cluster)
+            joined = await self.endpoint.bootstrap_or_join({}, list(asked), self._former.cluster)
             await asyncio.sleep(node.random.uniform(0.0, 0.02))
             node.set_aside()
         try:
-            self._serve(stored)
+            self._serve(joined)
         except CorruptData as damage:
             node.world.node_failed(self, damage)
             return
@@ -166,8 +171,8 @@ class Life:
         self.serves = True
         await self._jobs.run()
 
-    def _serve(self, stored: StoredIdentity) -> None:
-        node, clock = self.node, self._clock
+    def _serve(self, joined: JoinResult) -> None:
+        node, clock, stored = self.node, self._clock, joined.stored
         node.world.observer.starts(node)
         kv = node.disk.open()
         number = node.random.getrandbits(62) + 1
@@ -186,7 +191,7 @@ class Life:
             clock=clock,
             limits=LIMITS,
             metrics=self.metrics,
-            transport=self.belonging.peers,
+            transport=self.endpoint.transport,
             traces=None,
             data_dir="its data directory",
             on_fatal=self._fatal,
@@ -212,7 +217,18 @@ class Life:
             self._rests, self.replica.rests = self.replica.rests, self._checked_rests  # type: ignore[method-assign]
         sessions = self.replica.group._applier.sessions
         self._is_new, sessions.is_new = sessions.is_new, self._watched_is_new  # type: ignore[method-assign]
-        self.belonging.attach(self.driver, ReportReply)
+        membership = MembershipManager(
+            joined=joined,
+            driver=self.driver,
+            transport=self.endpoint.transport,
+            rpc=self.endpoint.rpc,
+            persist=self._keep,
+            client_address="",
+            on_payload=self.driver.deliver,
+            local_status=ReportReply,
+        )
+        self._membership.resolve(membership)
+        membership.start()
 
     def _watched_turn(self, now: Now, *, syncing: bool = False) -> Effects:
         tenth, (at, count) = int(self.node.world.loop.now_s * 10), self._turns

@@ -122,7 +122,7 @@ def test_the_only_voter_that_is_left_leads_again() -> None:
         first, second, third = world.nodes
 
         async def remove(gone: Node) -> None:
-            await ask(first, lambda life: life.belonging.change(Remove(gone.name), "", handed_on=False))
+            await ask(first, lambda life: life.endpoint.change(Remove(gone.name), "", handed_on=False))
 
         async def hand_over(life: Life) -> None:
             life.replica.group.transfer_to(second.name)

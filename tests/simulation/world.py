@@ -361,7 +361,7 @@ class World:
         return "; ".join(
             f"{node.name} {core.role.value} {core.status().committed} {', '.join(core.membership.voters)}"
             if (core := node.core) is not None
-            else f"{node.name} {node.life.belonging.waits_for if node.life is not None else 'is down'}"
+            else f"{node.name} {node.life.endpoint.waits_for if node.life is not None else 'is down'}"
             for node in self.nodes
         )
 

@@ -1,1 +1,11 @@
-"""The admin package."""
+"""Operator functions.
+
+Modules:
+    service: The implementation of the Admin API.
+    status: Node and cluster status.
+    checkpoint: Streams a store checkpoint for a backup.
+    restore: Builds a data directory from a backup.
+    offline: Inspects and recovers the data directories of stopped nodes.
+
+May depend on ``service``, ``membership`` and the packages below them, but not on the HTTP or gRPC layers.
+"""

@@ -53,8 +53,8 @@ class Copied(Protocol):
         ...
 
 
-class Copies:
-    """Of one node; one at a time."""
+class CheckpointService:
+    """Creator and sender of store checkpoints, one at a time."""
 
     def __init__(self, directory: Path, kv: Copied, driver: Driver, stored: StoredIdentity) -> None:
         """``directory``: its data directory."""

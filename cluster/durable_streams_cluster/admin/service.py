@@ -1,13 +1,15 @@
-"""What operators ask of a node: how the cluster is, and that it changes."""
+"""The implementation of the Admin API."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.admin.checkpoint import Copies, Read, Send
-from durable_streams_cluster.admin.status import Reports
+from durable_streams_cluster.admin.checkpoint import CheckpointService, Read, Send
+from durable_streams_cluster.admin.status import StatusReporter
+from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.membership.manager import Belonging
+from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.telemetry.diagnostics import gathered, process, tasks
 from durable_streams_cluster.transport.rpc_codec import members_from_wire, wish_from_wire
@@ -15,78 +17,93 @@ from durable_streams_proto.v1.admin_pb2 import StatusReply, UsageReply, UsageReq
 from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest
 
 
-class Operating:
-    """Answers from before the node is of a cluster until it ends (``grpc_admin.Operations``)."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AdminBackend:
+    """The services behind the Admin API, available once the node has joined a cluster."""
+
+    status: StatusReporter
+    checkpoints: CheckpointService | None
+    """None if the node does not support backups."""
+
+
+class AdminService:
+    """The implementation of ``admin_servicer.Operations``. It answers from before the node has joined a cluster.
+
+    Args:
+        backend: Resolved when the node joins a cluster.
+        peers: None on a node that cannot have peers.
+        standalone_reason: The reply to membership changes if ``peers`` is None.
+        diagnostics: Functions that render the files of a diagnostics bundle, by file name.
+
+    """
 
     def __init__(
-        self, belonging: Belonging | None, alone: str = "this node keeps nothing on disk (--in-memory), and stays alone"
+        self,
+        *,
+        backend: Deferred[AdminBackend],
+        peers: PeerEndpoint | None,
+        standalone_reason: str,
+        diagnostics: Mapping[str, Callable[[], str]],
     ) -> None:
-        """``belonging``: None of a node that stays alone, and says so in these words."""
-        self._belonging = belonging
-        self._alone = alone
-        self._reports: Reports | None = None
-        self.copies: Copies | None = None
-        """Once the node is of a cluster, and if it keeps anything on disk."""
-        self.parts: Mapping[str, Callable[[], str]] = {}
-        """Texts about this node, by name."""
-
-    def attach(self, reports: Reports) -> None:
-        """The node is of a cluster."""
-        self._reports = reports
+        self._backend = backend
+        self._peers = peers
+        self._standalone_reason = standalone_reason
+        self._diagnostics = diagnostics
 
     async def status(self, *, members_only: bool) -> StatusReply:
-        """See ``grpc_admin.Operations``."""
-        if self._reports is None:
-            raise Unavailable(self._waits_for)
-        return await self._reports.gather(members_only=members_only)
+        """Return the members and, unless ``members_only``, the status of each."""
+        return await self._joined.status.gather(members_only=members_only)
 
     async def change(self, request: ChangeRequest) -> ChangeReply:
-        """See ``grpc_admin.Operations``."""
-        belonging = self._belonging
-        if belonging is None:
-            return _refused(self._alone)
-        if self._reports is None:
-            return ChangeReply(result=ChangeReply.NO_LEADER, text=self._waits_for)
+        """Execute a membership change."""
+        if self._peers is None:
+            return _refused(self._standalone_reason)
+        if self._backend.value is None:
+            return ChangeReply(result=ChangeReply.NO_LEADER, text=self._not_joined_text)
         if request.WhichOneof("wish") == "join" and not request.join.incarnation:
-            return await self._take_in(belonging, request)
-        return await belonging.change(wish_from_wire(request), request.cluster, handed_on=False)
+            return await self._add_member(self._peers, request)
+        return await self._peers.change(wish_from_wire(request), request.cluster, handed_on=False)
 
     def usage(self, request: UsageRequest) -> UsageReply:
-        """See ``grpc_admin.Operations``."""
-        if self._reports is None:
-            raise Unavailable(self._waits_for)
-        return self._reports.usage(request.after)
+        """Return the storage used by each stream owner."""
+        return self._joined.status.usage(request.after)
 
     async def copy(self, read: Read, send: Send) -> None:
-        """See ``grpc_admin.Operations``."""
-        if self.copies is None:
-            raise Unavailable("this node keeps nothing on disk" if self._reports is not None else self._waits_for)
-        await self.copies.give(read, send)
+        """Create a checkpoint and send the requested files."""
+        checkpoints = self._joined.checkpoints
+        if checkpoints is None:
+            raise Unavailable("this node keeps nothing on disk")
+        await checkpoints.give(read, send)
 
     async def diagnose(self) -> Mapping[str, str]:
-        """See ``grpc_admin.Operations``."""
-        return await gathered({**self.parts, "tasks.txt": tasks}, {"process.json": process})
+        """Return the files of a diagnostics bundle, by name."""
+        return await gathered({**self._diagnostics, "tasks.txt": tasks}, {"process.json": process})
 
     @property
-    def _waits_for(self) -> str:
-        waits_for = self._belonging.waits_for if self._belonging is not None else ""
-        return f"this node is of no cluster yet: {waits_for or 'it starts'}"
+    def _joined(self) -> AdminBackend:
+        if self._backend.value is None:
+            raise Unavailable(self._not_joined_text)
+        return self._backend.value
 
-    async def _take_in(self, belonging: Belonging, request: ChangeRequest) -> ChangeReply:
-        """Let a node join that cannot ask for it: find out which data directory it has, and tell it what came of it."""
-        node, address, own = request.join.node, request.join.address, belonging.said
+    @property
+    def _not_joined_text(self) -> str:
+        return f"this node is of no cluster yet: {self._peers.waits_for if self._peers is not None else 'it starts'}"
+
+    async def _add_member(self, peers: PeerEndpoint, request: ChangeRequest) -> ChangeReply:
+        """Add a waiting node on an operator's request: fetch its instance ID, add it, and notify it."""
+        node, address, own = request.join.node, request.join.address, peers.bootstrap_info
         try:
-            said = await belonging.contacts.introduce(address, own)
+            said = await peers.rpc.introduce(address, own)
         except ConnectionError as error:
             return _refused(f"{node} cannot be reached: {error}. Next step: start it there, empty, with --join")
         if (objection := _objection(node, said, own.cluster)) is not None:
             return _refused(f"at {address} {objection}")
         request.join.incarnation = said.incarnation
-        reply = await belonging.change(wish_from_wire(request), request.cluster, handed_on=False)
+        reply = await peers.change(wish_from_wire(request), request.cluster, handed_on=False)
         if reply.result == ChangeReply.DONE:
             told = replace(own, members=members_from_wire(reply.members))
             try:
-                await belonging.contacts.introduce(address, told)
+                await peers.rpc.introduce(address, told)
             except ConnectionError as error:
                 reply.text = f"{node} is a member and does not know it yet: {error}. Next step: ask for the same again"
         return reply

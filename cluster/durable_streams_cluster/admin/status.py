@@ -1,14 +1,15 @@
-"""How a node is, in its own words, and how the others say they are: what operators look at."""
+"""Node and cluster status for the Admin API."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.raft import Member, Role
 from durable_streams_cluster.storage.identity import StoredIdentity
+from durable_streams_cluster.transport.interface import PeerRpc
 from durable_streams_cluster.transport.rpc_codec import members_to_wire
 from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusReply, UsageReply
 from durable_streams_proto.v1.peer_pb2 import Follower, ReportReply
@@ -27,39 +28,31 @@ _ROLES: Mapping[Role, "ReportReply.Role.ValueType"] = {
 }
 
 
-class Standing(NamedTuple):
-    """What the rest of the node says of itself."""
+class ReadinessStatus(NamedTuple):
+    """The result of a node's readiness checks."""
 
     not_ready: Sequence[str]
-    """The checks of ``/readyz`` that say no, with their words."""
+    """The failing checks of ``/readyz``, with their explanations."""
     draining: bool
 
 
-class Asks(Protocol):
-    """How other members are asked (``peer_asking`` is the real one)."""
-
-    async def report(self, address: str, cluster: str) -> ReportReply:
-        """Ask a node of ``cluster`` how it is, in bounded time; raises ConnectionError."""
-        ...
-
-
-class Reports:
-    """Of a node that is of a cluster."""
+class StatusReporter:
+    """Source of the status of this node and, through peer RPCs, of the other members."""
 
     def __init__(
-        self, stored: StoredIdentity, driver: Driver, standing: Callable[[], Standing], asks: Asks | None
+        self, *, stored: StoredIdentity, driver: Driver, readiness: Callable[[], ReadinessStatus], rpc: PeerRpc | None
     ) -> None:
-        """``asks``: None of a node that is always alone."""
+        """``rpc`` is None on a node that cannot have peers."""
         self._stored = stored
         self._driver = driver
-        self._standing = standing
-        self._asks = asks
+        self._readiness = readiness
+        self._rpc = rpc
         self._gathering = asyncio.Lock()
         """One after the other: each opens a connection to every member."""
 
     def own(self) -> ReportReply:
         """How this node is; at once."""
-        status, standing = self._driver.status(), self._standing()
+        status, readiness = self._driver.status(), self._readiness()
         return ReportReply(
             node=self._stored.node,
             incarnation=self._stored.incarnation,
@@ -73,8 +66,8 @@ class Reports:
             applied_index=status.applied_index,
             disk_free=status.disk.free_bytes,
             disk_size=status.disk.size_bytes,
-            not_ready=standing.not_ready,
-            draining=standing.draining,
+            not_ready=readiness.not_ready,
+            draining=readiness.draining,
             followers=[Follower(node=node, match=each.match) for node, each in status.followers.items()]
             if status.role is Role.LEADER
             else [],
@@ -122,9 +115,9 @@ class Reports:
         return row
 
     async def _ask(self, member: Member) -> ReportReply:
-        if member.node == self._stored.node or self._asks is None:
+        if member.node == self._stored.node or self._rpc is None:
             return self.own()
-        report = await self._asks.report(member.address, self._stored.cluster)
+        report = await self._rpc.report(member.address, self._stored.cluster)
         if report.node != member.node or member.incarnation not in (0, report.incarnation):
             raise ConnectionError(f"{member.address}: {report.node} answers, with data directory {report.incarnation}")
         return report

@@ -30,11 +30,16 @@ class Deferred(Generic[T]):
         for notify in self._dependents:
             notify(value)
 
-    def map(self, select: Callable[[T], U]) -> "Deferred[U]":
-        """Return a holder for ``select(value)``, resolved together with this one."""
+    def map(self, select: Callable[[T], U | None]) -> "Deferred[U]":
+        """Return a holder for ``select(value)``, resolved together with this one unless ``select`` returns None."""
         derived = Deferred[U]()
+
+        def propagate(value: T) -> None:
+            if (selected := select(value)) is not None:
+                derived.resolve(selected)
+
         if self.value is None:
-            self._dependents.append(lambda value: derived.resolve(select(value)))
+            self._dependents.append(propagate)
         else:
-            derived.resolve(select(self.value))
+            propagate(self.value)
         return derived

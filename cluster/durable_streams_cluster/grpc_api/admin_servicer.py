@@ -40,7 +40,7 @@ class Operations(Protocol):
         ...
 
     async def copy(self, read: Read, send: Send) -> None:
-        """See ``Copies.give``; raises Unavailable, too, of a node that keeps nothing on disk."""
+        """See ``CheckpointService.give``; raises Unavailable, too, of a node that keeps nothing on disk."""
         ...
 
     async def diagnose(self) -> Mapping[str, str]:

@@ -1,9 +1,9 @@
-"""The call by which a gateway hears what is said beside the log, and says what its clients do (``Share``)."""
+"""The ``Share`` RPC, which connects a gateway to the node's broadcaster."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from durable_streams_cluster.transport.broadcast import Gathered, Spreading
+from durable_streams_cluster.transport.broadcast import Batcher, Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 MOST_WAITING = 64
@@ -13,8 +13,8 @@ MOST_WAITING = 64
 class Sharing:
     """One call."""
 
-    def __init__(self, spreading: Spreading) -> None:
-        self._spreading = spreading
+    def __init__(self, broadcaster: Broadcaster) -> None:
+        self._broadcaster = broadcaster
         self._waiting: asyncio.Queue[pb.Said | None] = asyncio.Queue()
 
     def end(self) -> None:
@@ -23,20 +23,20 @@ class Sharing:
 
     async def run(self, read: Callable[[], Awaitable[object]], write: Callable[[pb.Said], Awaitable[None]]) -> None:
         """Until either side ends it."""
-        self._spreading.join(self, Gathered(self._hand_on).add)
+        self._broadcaster.subscribe(self, Batcher(self._hand_on).add)
         listening = asyncio.ensure_future(self._listen(read))
         try:
             while (said := await self._waiting.get()) is not None:
                 await write(said)
         finally:
-            self._spreading.leave(self)
+            self._broadcaster.unsubscribe(self)
             listening.cancel()
 
     async def _listen(self, read: Callable[[], Awaitable[object]]) -> None:
         try:
             while isinstance(said := await read(), pb.Said):
                 for each in said.words:
-                    self._spreading.say(self, each.where, each.words)
+                    self._broadcaster.publish(self, each.where, each.words)
         finally:
             self.end()
 

@@ -19,11 +19,11 @@ from durable_streams_cluster.grpc_api.broadcast import Sharing
 from durable_streams_cluster.grpc_api.errors import NOT_JOINED, Failed, rejected, unread
 from durable_streams_cluster.grpc_api.follow import Follows
 from durable_streams_cluster.grpc_api.write import Asked, Writing
-from durable_streams_cluster.membership.topology import Whereabouts
+from durable_streams_cluster.membership.topology import TopologyPublisher
 from durable_streams_cluster.streams.commands import Append, Command, Create, Delete
 from durable_streams_cluster.streams.outcomes import Appended, StreamClosed, TypeMismatch
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.transport.broadcast import Spreading
+from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class StreamsBackend:
     """The services behind the ``Streams`` RPCs, available once the node has joined a cluster."""
 
     streams: Streams
-    topology: Whereabouts
+    topology: TopologyPublisher
     controls: Controls | None
     streams_url: Callable[[], str]
     """Return the URL prefix of streams on this node."""
@@ -68,7 +68,7 @@ class StreamsHandlers:
         self,
         *,
         backend: Deferred[StreamsBackend],
-        broadcaster: Spreading,
+        broadcaster: Broadcaster,
         budget: ResponseBudget,
         limits: Limits,
         metrics: Metrics,

@@ -181,7 +181,7 @@ class GrpcServer:
     ) -> None:
         self._address = address
         self._certificates = certificates
-        self._streams = streams
+        self.streams = streams
         self._admin = admin
         self._feature_services = feature_services
         self._feature_handlers = feature_handlers
@@ -202,12 +202,12 @@ class GrpcServer:
         features = self._feature_services
         # The size of a feature's replies is unknown, so all of them count against the response budget.
         large = LARGE | {f"/{service.full_name}/{method.name}" for service in features for method in service.methods}
-        bounds = Bounds(SLOW_REQUEST_BYTES // self._limits.message_bytes + 1, large, self._streams.follows.taken)
+        bounds = Bounds(SLOW_REQUEST_BYTES // self._limits.message_bytes + 1, large, self.streams.follows.taken)
         server = grpc.aio.server(
             interceptors=[bounds], options=channel_options(self._limits), maximum_concurrent_rpcs=GRPC_CALLS
         )
         serve_admin(server, self._admin, self._callers)
-        serve_streams(server, self._streams, self._runner)
+        serve_streams(server, self.streams, self._runner)
         for service in features:
             add_feature_service(server, service, self._feature_handlers, self._runner)
         serve_standard(server, self.health, (service.full_name for service in features))

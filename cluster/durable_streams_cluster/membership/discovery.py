@@ -1,7 +1,7 @@
-"""Members that are nowhere they were known to be: asked for where this node was told that somebody listens.
+"""Rediscover members whose addresses have changed, through the seed addresses that the node was started with.
 
-A cluster whose nodes all moved while they were down would not find itself otherwise: each looks for the others where
-they were. Nobody is believed for being there; who answers has to be a member.
+Without this, a cluster whose nodes all moved while they were down would never reconnect. A node that answers at a seed
+address is trusted only if it passes the usual peer checks.
 """
 
 import asyncio
@@ -9,71 +9,76 @@ import logging
 from collections.abc import Callable, Sequence
 
 from durable_streams_cluster.config.schema import parse_address
-from durable_streams_cluster.membership.join import Contacts
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.transport.handshake import Accept, Identity
-from durable_streams_cluster.transport.interface import Links
+from durable_streams_cluster.transport.interface import Links, PeerRpc
 
 log = logging.getLogger(__name__)
 
-AGAIN_S = 1.0
-"""Between two rounds of questions."""
+RETRY_S = 1.0
+"""Pause between two rounds of probes."""
 
 
-async def seek(
-    told: Sequence[str],
+async def rediscover_members(
+    seeds: Sequence[str],
+    *,
     own: Said,
-    contacts: Contacts,
-    peers: Links,
-    objection: Accept,
-    mind: Callable[[str], None],
+    rpc: PeerRpc,
+    transport: Links,
+    accept: Accept,
+    on_conflict: Callable[[str], None],
 ) -> None:
-    """Return when somebody of this cluster has answered at each of the addresses ``told``, or all peers are reached.
+    """Probe ``seeds`` until a node of this cluster has answered at each, or all peers are connected.
 
     Args:
-        told: ``HOST:PORT`` of peer listeners.
-        own: what this node says of itself.
-        contacts: how they are asked.
-        peers: where members are dialed; gets those that are found.
-        objection: why who answers is not to be spoken with, if so.
-        mind: gets, after each round, that one of them is of another cluster; empty: none is.
+        seeds: ``HOST:PORT`` of peer listeners.
+        own: This node's bootstrap information.
+        rpc: Sends the probes.
+        transport: Receives the members that are found.
+        accept: Decides whether a node that answers is trusted.
+        on_conflict: Called after each round with an explanation if a seed belongs to another cluster, else with "".
 
     """
-    said_so = set[str]()
+    logged = set[str]()
     while True:
-        dialed = set(peers.addresses.values())
-        told = [address for address in told if parse_address(address) not in dialed]
-        if not told or (dialed and all(peers.is_connected(node) for node in peers.addresses)):
-            mind("")
+        dialed = set(transport.addresses.values())
+        seeds = [address for address in seeds if parse_address(address) not in dialed]
+        if not seeds or (dialed and all(transport.is_connected(node) for node in transport.addresses)):
+            on_conflict("")
             return
-        answers = await asyncio.gather(*(_ask(address, own, contacts) for address in told))
-        foreign = ""
-        for address, said in zip(told, answers, strict=True):
+        answers = await asyncio.gather(*(_ask(address, own, rpc) for address in seeds))
+        conflict = ""
+        for address, said in zip(seeds, answers, strict=True):
             if said is not None and said.begun and said.cluster != own.cluster:
-                foreign = (
+                conflict = (
                     f"{address}, which this node was told of, is of cluster {said.cluster}, and this one of "
                     f"{own.cluster}: whoever asks both finds other streams. Next step: end one of them, and start it "
                     "on an empty --data-dir"
                 )
-                if foreign not in said_so:
-                    log.error(foreign)
-                    said_so.add(foreign)
-            if said is None or said.cluster != own.cluster or said.node == own.node or peers.is_connected(said.node):
+                if conflict not in logged:
+                    log.error(conflict)
+                    logged.add(conflict)
+            if (
+                said is None
+                or said.cluster != own.cluster
+                or said.node == own.node
+                or transport.is_connected(said.node)
+            ):
                 continue
             peer = Identity(said.cluster, said.node, said.incarnation, address)
-            if objection(peer) is None:
-                peers.found(peer)
-        mind(foreign)
-        told = [
+            if accept(peer) is None:
+                transport.found(peer)
+        on_conflict(conflict)
+        seeds = [
             address
-            for address, said in zip(told, answers, strict=True)
+            for address, said in zip(seeds, answers, strict=True)
             if said is None or not said.begun or said.cluster != own.cluster
         ]
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RETRY_S)
 
 
-async def _ask(address: str, own: Said, contacts: Contacts) -> Said | None:
+async def _ask(address: str, own: Said, rpc: PeerRpc) -> Said | None:
     try:
-        return await contacts.introduce(address, own)
+        return await rpc.introduce(address, own)
     except ConnectionError:
         return None

@@ -1,8 +1,8 @@
-"""This node among others: who it is, who they are, and how that changes while it runs."""
+"""Keep the peer transport in step with the membership, and execute membership change requests."""
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
@@ -10,22 +10,20 @@ from durable_streams_cluster.common.errors import CorruptData, StorageError, Una
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.membership.discovery import seek
-from durable_streams_cluster.membership.join import Birth, Contacts, said_of
+from durable_streams_cluster.membership.discovery import rediscover_members
+from durable_streams_cluster.membership.join import JoinResult, Persist, said_of
 from durable_streams_cluster.raft import BecameLeader, Membership, MembershipChanged, Objection, Readdress, Remove
-from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.replica.conf_change import MembershipApplied, Result, Wish
-from durable_streams_cluster.storage.identity import StoredIdentity
+from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.transport.handshake import Identity, Reason, Refused
-from durable_streams_cluster.transport.interface import Links
-from durable_streams_cluster.transport.peers import Handlers
+from durable_streams_cluster.transport.interface import Links, PeerRpc
+from durable_streams_cluster.transport.listener import OnPayload
 from durable_streams_cluster.transport.rpc_codec import Asked, Transfer, members_to_wire
 from durable_streams_proto.v1.peer_pb2 import ChangeReply, ReportReply
 
 log = logging.getLogger(__name__)
 
-CHANGE_S = 15.0
-"""Whoever asks for a change is answered by then."""
+CHANGE_TIMEOUT_S = 15.0
 NEXT_STEPS: Mapping[Objection, str] = {
     Objection.IN_FLIGHT: "ask again when that is done",
     Objection.NAME: "end that one first (from another address its place is free after half a minute, or as soon as "
@@ -36,302 +34,247 @@ NEXT_STEPS: Mapping[Objection, str] = {
     Objection.BEHIND: "see how far it is behind, and ask again when that is little",
     Objection.QUORUM: "start those first that are down, and remove what is lost for good",
 }
-"""What whoever was refused can do, where that is not said by the reason itself."""
+"""Advice for the operator, for rejections whose reason does not already give it."""
 
 
-class Belonging:
-    """The peer listener and what is asked there, from before this node is of a cluster until it ends."""
+class MembershipManager:
+    """The membership logic of a node that has joined a cluster.
+
+    Args:
+        joined: The outcome of bootstrap or join.
+        driver: The local replica's driver.
+        transport: The peer transport, already listening.
+        rpc: Sends RPCs to peers.
+        persist: Writes the identity file.
+        client_address: The advertised gRPC address, which peers pass on to clients.
+        on_payload: Receives the payloads that peers send.
+        local_status: Returns this node's status.
+
+    Attributes:
+        cluster_conflict: An explanation if a seed address belongs to another cluster, otherwise empty.
+
+    """
 
     def __init__(
         self,
-        stored: StoredIdentity,
-        advertise: str,
-        keep: Callable[[StoredIdentity], Awaitable[None]],
-        contacts: Contacts,
-        links: Callable[[Identity, Handlers], Links],
+        *,
+        joined: JoinResult,
+        driver: Driver,
+        transport: Links,
+        rpc: PeerRpc,
+        persist: Persist,
+        client_address: str,
+        on_payload: OnPayload,
+        local_status: Callable[[], ReportReply],
     ) -> None:
-        """A node's part.
-
-        Args:
-            stored: Who it is.
-            advertise: The host at which others reach it.
-            keep: Makes what the directory says of itself durable.
-            contacts: How others are asked.
-            links: Makes its end of the streams between nodes, of no cluster yet.
-
-        """
-        self._advertise = advertise
-        self._stored = stored
-        self._keep = keep
-        self.contacts = contacts
-        """How others are asked."""
-        self._birth: Birth | None = None
-        self._driver: Driver | None = None
+        self._joined = joined
+        self._stored = joined.stored
+        self._driver = driver
+        self._transport = transport
+        self._rpc = rpc
+        self._persist = persist
+        self._client_address = client_address
+        self._local_status = local_status
+        self.on_payload = on_payload
+        self.cluster_conflict = ""
+        self._configured = _addresses(self._membership)
+        """Peer addresses according to the membership."""
+        self._reported: Mapping[NodeId, str] = {}
+        """Addresses reported by peers that have moved, until the membership records them."""
         self._stopped = False
-        self._noting: asyncio.Task[None] | None = None
-        self.clients = ""
-        """Where others are told that clients reach this node: ``HOST:PORT``."""
-        self._told: Sequence[str] = ()
-        """Peer listeners that this node was told of when it was started."""
-        self._named: Mapping[NodeId, str] = {}
-        """Where the membership says that each member listens."""
-        self._heard: Mapping[NodeId, str] = {}
-        """Where members say that they do themselves: they moved, and the membership does not say so yet."""
-        self._seeking: asyncio.Task[None] | None = None
-        self.foreign = ""
-        """Who this node was told of is of another cluster, and so it serves other streams; empty: nobody is."""
-        self._report: Callable[[], ReportReply] | None = None
-        handlers = Handlers(
-            on_payload=self._deliver,
-            on_lost=self._lost,
-            on_connected=self._lost,
-            accept=self._objection,
-            on_moved=self._moved,
-            rpc=self,
-            on_stale_data_dir=self._told_old,
-            on_removed=self._told_removed,
-        )
-        nobody = Identity("", stored.node, stored.incarnation)
-        self.peers = links(nobody, handlers)
+        self._discovery_task: asyncio.Task[None] | None = None
+        self._persist_task: asyncio.Task[None] | None = None
+        driver.subscribe(self._on_event)
 
-    async def start(self) -> None:
-        """Listen; raises ConfigError when the address cannot be had."""
-        await self.peers.start()
-        self._birth = Birth(self._stored, self._address, self._keep, self.contacts)
-
-    @property
-    def _address(self) -> str:
-        """Where others reach this node's peer listener."""
-        return str(Address(self._advertise, self.peers.port))
-
-    async def be_born(self, initial: Mapping[NodeId, str], join: Sequence[str], cluster: str = "") -> StoredIdentity:
-        """Return when this node is of a cluster. ``initial`` and ``join`` are what it was told; see ``Birth.run``."""
-        assert self._birth is not None
-        await self._birth.run(initial, join, cluster)
-        self._stored = self._birth.stored
-        self._told = [*(address for node, address in initial.items() if node != self._stored.node), *join]
-        return self._stored
-
-    @property
-    def waits_for(self) -> str:
-        """Why this node is of no cluster yet; empty once it is."""
-        if self._birth is None:
-            return "it starts"
-        return "" if self._birth.stored.begun else self._birth.waits_for or "it starts"
-
-    @property
-    def said(self) -> Said:
-        """Who this node is."""
-        return said_of(self._stored)
-
-    def attach(self, driver: Driver, report: Callable[[], ReportReply]) -> None:
-        """Let the driver reach the others; before it starts. ``report``: how this node is."""
-        assert self._birth is not None
+    def start(self) -> None:
+        """Connect to the other members. Call this before the driver starts."""
         stored = self._stored
-        self._driver, self._report = driver, report
-        driver.subscribe(self._watch)
-        self._named = _addresses(self._membership)
-        begun, level = driver.startup_state, driver.identity.max_feature_level
-        place = stored.cluster, stored.node, stored.incarnation, self._address
-        identity = Identity(*place, begun, self.clients, level)
-        # Where they were last heard of: a membership may not say so, if there was no leader when they moved. And one
-        # that joined knows of nobody else, until the log tells it: who leads may look for it where it was before.
-        heard = {node: address for node, address in stored.others if node in self._named or not self._named}
-        self.peers.belong(identity, self._others({**self._named, **heard} or self._birth.members))
-        self._seeking = asyncio.get_running_loop().create_task(
-            seek(self._told, said_of(stored), self.contacts, self.peers, self._objection, self._mind), name="seek"
+        identity = Identity(
+            cluster_id=stored.cluster,
+            node=stored.node,
+            incarnation=stored.incarnation,
+            address=self._joined.address,
+            begun=self._driver.startup_state,
+            clients=self._client_address,
+            level=self._driver.identity.max_feature_level,
         )
-        self._note()
+        # Prefer the last known addresses: the membership misses moves that happened while there was no leader. A node
+        # that has just joined knows no membership until the log arrives, and the leader may be dialing its old address.
+        last_known = {node: at for node, at in stored.others if node in self._configured or not self._configured}
+        self._transport.belong(identity, self._peers({**self._configured, **last_known} or self._joined.members))
+        discovery = rediscover_members(
+            self._joined.seeds,
+            own=said_of(stored),
+            rpc=self._rpc,
+            transport=self._transport,
+            accept=self.check_peer,
+            on_conflict=self._set_cluster_conflict,
+        )
+        self._discovery_task = asyncio.get_running_loop().create_task(discovery, name="discovery")
+        self._persist_addresses()
 
-    def _mind(self, foreign: str) -> None:
-        self.foreign = foreign
-
-    async def stop(self) -> None:
-        """Nobody is reached or heard any more."""
+    def stop(self) -> None:
+        """Stop discovery and schedule no more writes of the identity file."""
         self._stopped = True
-        if self._seeking is not None:
-            self._seeking.cancel()
-        await self.peers.stop()
-        if self._noting is not None:
-            await asyncio.wait({self._noting})
+        if self._discovery_task is not None:
+            self._discovery_task.cancel()
 
-    # ---------------------------------------------------------------------------------------------- what peers do
-
-    def _deliver(self, sender: NodeId, incarnation: int, payload: bytes) -> None:
-        if self._driver is not None:
-            self._driver.deliver(sender, incarnation, payload)
-
-    def _lost(self, peer: NodeId) -> None:
-        if self._driver is not None:
-            self._driver.lost(peer)
+    async def wait_until_persisted(self) -> None:
+        """Wait for a write of the identity file that is in flight."""
+        if self._persist_task is not None:
+            await asyncio.wait({self._persist_task})
 
     @property
     def _membership(self) -> Membership:
-        if self._driver is None:
-            return self._stored.first_membership
         return self._driver.status().membership
 
-    @property
-    def _removed(self) -> tuple[int, ...]:
-        return self._driver.status().removed_instances if self._driver is not None else ()
+    def _set_cluster_conflict(self, explanation: str) -> None:
+        self.cluster_conflict = explanation
 
-    def _objection(self, peer: Identity) -> Refused | None:
-        """Why a peer is not to be spoken with (``greeting.Accept``).
+    # ------------------------------------------------------------------------------------------ transport callbacks
 
-        One that is not known may be a member: who was added last is perhaps known to others only. So may another data
-        directory of a member: it took the place of the one that is known, and leads, and this node learns that from it.
-        And one whose removal is not committed may lead, for those who do not have it: it is this node that has to take
-        that back.
+    def check_peer(self, peer: Identity) -> Refused | None:
+        """Return the reason to reject ``peer``, or None to accept it.
+
+        Three kinds of peer are accepted although the local membership does not list them. An unknown node may have been
+        added recently. A new data directory of a member may have replaced the known one and become the leader, and this
+        node can learn that only from it. A node whose removal is uncommitted may lead those that lack that entry, in
+        which case this node has to roll the entry back.
         """
-        if peer.incarnation in self._removed:
+        if peer.incarnation in self._driver.status().removed_instances:
             return Refused(Reason.REMOVED, f"{peer.node} was removed from the cluster, with its data directory")
-        if self._driver is None or peer.begun is None:
+        if peer.begun is None:
             return None
-        forgotten = self._driver.check_peer(
+        rollback = self._driver.check_peer(
             peer.node, instance_id=peer.incarnation, startup_state=peer.begun, feature_level=peer.level
         )
-        return Refused(Reason.IMAGE, forgotten) if forgotten is not None else None
+        return Refused(Reason.IMAGE, rollback) if rollback is not None else None
 
-    def _told_old(self, peer: NodeId, why: str) -> None:
-        """A member has seen more of this directory than it holds: it is used no more from this moment on.
+    def on_lost(self, peer: NodeId) -> None:
+        """Report to the driver that messages to ``peer`` may have been lost."""
+        self._driver.lost(peer)
 
-        The process ends, and marks it as it does a damaged one; the next one asks to be taken in anew.
+    def on_stale_data_dir(self, peer: NodeId, reason: str) -> None:
+        """Fail the node, because ``peer`` has seen a later state of its data directory.
+
+        The process marks the directory as corrupt when it exits. The next start rejoins the cluster.
         """
-        if self._driver is not None:
-            forgot = f"{peer} says: {why}. It has forgotten what it promised, and is used no more"
-            self._driver.fail(CorruptData(forgot))
+        self._driver.fail(CorruptData(f"{peer} says: {reason}. It has forgotten what it promised, and is used no more"))
 
-    def _told_removed(self, peer: NodeId) -> None:
-        """A member has applied the removal of this directory; this node's own log need not have come so far."""
-        if self._driver is not None:
-            self._driver.mark_removed(peer)
+    def on_removed(self, peer: NodeId) -> None:
+        """Record that ``peer`` has applied this node's removal, which may not be in the local log yet."""
+        self._driver.mark_removed(peer)
 
-    def _moved(self, node: NodeId, address: str) -> None:
-        """A peer listens elsewhere than is known: the leader tells the others."""
-        self._heard = {**self._heard, node: address}
-        self._note()
-        self._tell_moved()
+    def on_moved(self, peer: NodeId, address: str) -> None:
+        """Record the new address of ``peer``. The leader also updates the membership."""
+        self._reported = {**self._reported, peer: address}
+        self._persist_addresses()
+        self._propose_address_updates()
 
-    def _watch(self, event: object) -> None:
+    # ---------------------------------------------------------------------------------------------------- addresses
+
+    def _on_event(self, event: ReplicaEvent) -> None:
         if isinstance(event, BecameLeader):
-            self._tell_moved()
+            self._propose_address_updates()
         elif isinstance(event, MembershipChanged) and event.membership.members:
-            # (Of one that joined, and whose log was cut to before it told anything, what is known is still true.)
-            before, self._named = self._named, _addresses(event.membership)
-            # Only what is news: a change of something else repeats what a member that moved has told otherwise since.
-            self._heard = {
+            # An empty membership is ignored: the log of a new member was truncated, and the known addresses still hold.
+            before, self._configured = self._configured, _addresses(event.membership)
+            # Only a changed address overrides a reported one. An unrelated change merely repeats the outdated address.
+            self._reported = {
                 node: address
-                for node, address in self._heard.items()
-                if node in event.membership.nodes and self._named.get(node) == before.get(node)
+                for node, address in self._reported.items()
+                if node in event.membership.nodes and self._configured.get(node) == before.get(node)
             }
-            self._know_members()
-            self._note()
+            self._update_transport()
+            self._persist_addresses()
         elif isinstance(event, MembershipApplied):
-            self._know_members()  # Now, and not before, who was removed is not heard any more.
+            self._update_transport()  # A removed member is disconnected only once its removal is applied.
 
-    def _know_members(self) -> None:
-        self.peers.set_members(self._others({**self._named, **self._heard}))
+    def _update_transport(self) -> None:
+        self._transport.set_members(self._peers({**self._configured, **self._reported}))
 
-    def _tell_moved(self) -> None:
-        """Let the membership say where members are, this one among them, if it leads."""
-        driver = self._driver
-        if driver is None or not driver.status().is_leader:
+    def _propose_address_updates(self) -> None:
+        """If this node leads, propose the current address of every member that has moved, including itself."""
+        if not self._driver.status().is_leader:
             return
-        places = {node: str(place) for node, place in self.peers.places.items()}
-        for node, address in {**self._heard, **places, self._stored.node: self._address}.items():
-            known = self._membership.member(node)
-            if known is not None and known.address != address:
-                log.info("%s listens at %s now", node, address)
-                driver.change_membership(Readdress(node, address), lambda _: None)
+        connected = {node: str(address) for node, address in self._transport.places.items()}
+        for node, address in {**self._reported, **connected, self._stored.node: self._joined.address}.items():
+            member = self._membership.member(node)
+            if member is not None and member.address != address:
+                log.info("updating member address", extra={"fields": {"member": node, "address": address}})
+                self._driver.change_membership(Readdress(node, address), lambda _: None)
 
-    def _note(self) -> None:
-        """Keep on disk whom to ask if the store is damaged; a moment later, and one after the other."""
-        # One that joined knows of nobody until the log tells it: whom it was told of when it was taken in is on disk.
-        named = self._named or dict(self._stored.others)
-        known = {**named, **self._heard}
+    def _persist_addresses(self) -> None:
+        """Save the peer addresses in the background, so that the node can rejoin if its store becomes corrupt."""
+        # A new member knows no membership until the log arrives. It keeps the addresses that it stored when it joined.
+        known = {**(self._configured or dict(self._stored.others)), **self._reported}
         others = tuple((node, address) for node, address in known.items() if node != self._stored.node)
         if self._stopped or not known or others == self._stored.others:
             return
         self._stored = replace(self._stored, others=others)
-        if self._noting is None or self._noting.done():
-            self._noting = asyncio.get_running_loop().create_task(self._keep_newest(), name="identity")
+        if self._persist_task is None or self._persist_task.done():
+            self._persist_task = asyncio.get_running_loop().create_task(self._persist_latest(), name="identity")
 
-    async def _keep_newest(self) -> None:
-        kept = None
-        while kept is not self._stored:
-            kept = self._stored
+    async def _persist_latest(self) -> None:
+        written = None
+        while written is not self._stored:
+            written = self._stored
             try:
-                await self._keep(kept)
-            except StorageError as error:  # It is known from elsewhere, too: no reason to end.
+                await self._persist(written)
+            except StorageError as error:  # Not fatal: the addresses are also available from other sources.
                 log.warning("%s", error)
 
-    def _others(self, addresses: Mapping[NodeId, str]) -> dict[NodeId, Address]:
-        own = self._stored.node
-        return {node: parse_address(text) for node, text in addresses.items() if node != own}
+    def _peers(self, addresses: Mapping[NodeId, str]) -> dict[NodeId, Address]:
+        return {node: parse_address(text) for node, text in addresses.items() if node != self._stored.node}
 
-    # ------------------------------------------------------------------------------------------ what peers ask
-
-    def introduced(self, said: Said) -> Said:
-        """See ``peer_listener.Questions``."""
-        return self._birth.introduced(said) if self._birth is not None else said_of(self._stored)
+    # ----------------------------------------------------------------------------------------------------- requests
 
     def report(self, cluster: str) -> ReportReply:
-        """See ``peer_listener.Questions``."""
-        if self._report is None:
-            raise Unavailable(f"this node is of no cluster yet: {self.waits_for or 'it starts'}")
+        """Return this node's status. Raises Unavailable if it belongs to another cluster."""
         if cluster != self._stored.cluster:
             raise Unavailable(f"this is a node of cluster {self._stored.cluster}")
-        return self._report()
+        return self._local_status()
 
-    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> ChangeReply:
-        """See ``peer_listener.Questions``; any node answers, and the leader sees to it."""
+    async def change(self, request: Asked, cluster: str, *, forwarded: bool) -> ChangeReply:
+        """Execute a membership change on the leader, or forward it there unless it has already been forwarded."""
         own = self._stored.cluster
-        if self._driver is None:
-            # Not with ``waits_for``, which quotes the last answer: two that ask each other would quote without end.
-            waits = "this node is of no cluster yet; its /readyz says what it waits for"
-            return ChangeReply(result=ChangeReply.NO_LEADER, text=waits)
         if cluster not in ("", own):
-            other = f"this is cluster {own}, and not {cluster}. A node of that one joins on an empty --data-dir"
-            return ChangeReply(result=ChangeReply.REFUSED, text=other)
-        if self._driver.status().is_leader and wish == Remove(self._stored.node):
-            # Who has heard that this node was removed hears no more of it: it would not learn that that is committed.
+            text = f"this is cluster {own}, and not {cluster}. A node of that one joins on an empty --data-dir"
+            return ChangeReply(result=ChangeReply.REFUSED, text=text)
+        if self._driver.status().is_leader and request == Remove(self._stored.node):
+            # Peers disconnect a removed node, so a leader that removes itself would never learn of the commit.
             await self._driver.transfer_leadership()
         status = self._driver.status()
         if status.is_leader:
-            return await self._change_here(self._driver, wish)
+            return await (self._transfer(request) if isinstance(request, Transfer) else self._propose(request))
         leader = status.membership.member(status.leader) if status.leader is not None else None
-        if leader is None or handed_on:
-            nobody = status.removal_notice or "no leader is known here: ask again in a moment"
-            return self._reply(ChangeReply.NO_LEADER, nobody)
+        if leader is None or forwarded:
+            text = status.removal_notice or "no leader is known here: ask again in a moment"
+            return self._reply(ChangeReply.NO_LEADER, text)
         try:
-            return await self.contacts.change(leader.address, wish, own, handed_on=True)
+            return await self._rpc.change(leader.address, request, own, handed_on=True)
         except ConnectionError as error:
             return self._reply(ChangeReply.UNKNOWN, f"{leader.node} leads, and does not answer: {error}")
 
-    async def _change_here(self, driver: Driver, wish: Asked) -> ChangeReply:
-        if isinstance(wish, Transfer):
-            return await self._transfer_here(driver, wish)
-        told: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        try:
-            driver.change_membership(wish, told.set_result)
-            async with asyncio.timeout(CHANGE_S):
-                result = await asyncio.shield(told)
-        except TimeoutError:
-            return self._reply(ChangeReply.UNKNOWN, "it takes long, and may yet happen")
-        return self._answer(wish, result)
-
-    async def _transfer_here(self, driver: Driver, to: Transfer) -> ChangeReply:
+    async def _transfer(self, to: Transfer) -> ChangeReply:
         if to == str(self._stored.node):
             return self._reply(ChangeReply.DONE, f"{to} leads already")
-        if await driver.transfer_leadership(NodeId(to) if to else None):
+        if await self._driver.transfer_leadership(NodeId(to) if to else None):
             return self._reply(ChangeReply.DONE, "")
-        nobody = f"{to} does not take over" if to else "nobody takes over"
-        why = "it has to be a voter that answers and has caught up. Next step: see how far each is behind"
-        return self._reply(ChangeReply.REFUSED, f"{nobody}: {why}")
+        failure = f"{to} does not take over" if to else "nobody takes over"
+        advice = "it has to be a voter that answers and has caught up. Next step: see how far each is behind"
+        return self._reply(ChangeReply.REFUSED, f"{failure}: {advice}")
 
-    def _answer(self, wish: Wish, result: Result) -> ChangeReply:
+    async def _propose(self, change: Wish) -> ChangeReply:
+        outcome: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+        try:
+            self._driver.change_membership(change, outcome.set_result)
+            async with asyncio.timeout(CHANGE_TIMEOUT_S):
+                result = await asyncio.shield(outcome)
+        except TimeoutError:
+            return self._reply(ChangeReply.UNKNOWN, "it takes long, and may yet happen")
         if isinstance(result, Membership):
-            log.info("membership changed: %s", wish)
+            log.info("membership changed: %s", change)
             return self._reply(ChangeReply.DONE, "", result)
         if result is None:
             return self._reply(ChangeReply.UNKNOWN, "the leader lost its lead: it may yet happen")

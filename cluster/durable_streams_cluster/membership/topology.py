@@ -1,4 +1,4 @@
-"""Which nodes clients may ask, and who leads: told to each client that wants to know, and again when it changes."""
+"""Publish the cluster's nodes and its leader to clients."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -15,22 +15,29 @@ LOOK_S = 2.0
 NEWS = (BecameLeader, LeaderChanged, MembershipChanged, SteppedDown)
 
 
-class Whereabouts:
-    """Of one cluster, as one node sees it."""
+class TopologyPublisher:
+    """Source of the ``Nodes`` RPC: this node's view of the cluster, sent again whenever it changes.
+
+    Args:
+        stored: This node's identity.
+        client_address: Its advertised gRPC address.
+        driver: Provides the membership and the leader.
+        peer_client_addresses: Returns the gRPC addresses of the connected peers.
+
+    """
 
     def __init__(
-        self, stored: StoredIdentity, own: str, driver: Driver, others: Callable[[], Mapping[NodeId, str]]
+        self,
+        *,
+        stored: StoredIdentity,
+        client_address: str,
+        driver: Driver,
+        peer_client_addresses: Callable[[], Mapping[NodeId, str]],
     ) -> None:
-        """What is told.
-
-        Args:
-            stored: who this node is.
-            own: where clients reach it, ``HOST:PORT``.
-            driver: knows who belongs, and who leads.
-            others: where clients reach those who speak to this node.
-
-        """
-        self._stored, self._own, self._driver, self._others = stored, own, driver, others
+        self._stored = stored
+        self._client_address = client_address
+        self._driver = driver
+        self._peer_client_addresses = peer_client_addresses
         self._waiting: set[asyncio.Future[None]] = set()
         self._ended = False
         driver.subscribe(self._watch)
@@ -38,7 +45,7 @@ class Whereabouts:
     def now(self) -> pb.NodesReply:
         """See streams.proto."""
         status = self._driver.status()
-        known = {**self._others(), self._stored.node: self._own}
+        known = {**self._peer_client_addresses(), self._stored.node: self._client_address}
         nodes = [pb.Node(name=node, target=known[node]) for node in status.membership.nodes if node in known]
         return pb.NodesReply(
             cluster=self._stored.cluster, node=self._stored.node, nodes=nodes, leader=status.leader or ""

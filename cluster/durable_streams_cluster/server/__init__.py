@@ -1,1 +1,17 @@
-"""The server package."""
+"""Composition roots: the code that constructs a process's objects, connects them, and starts and stops them.
+
+Modules:
+    node: A cluster node (``durable-streams serve``).
+    embedded: A single node inside another program.
+    gateway: A standalone gateway, which has no replica.
+    services: The parts of a node that are built after it has joined a cluster.
+    features: The feature registry.
+    security: TLS and auth files. The only place that decides whether authentication is enabled.
+    readiness: The checks behind ``/readyz``.
+    open_store: Opens and validates the data directory.
+
+A node starts in two stages. Its ops, gRPC and peer listeners start first and receive a ``Deferred[NodeServices]``.
+Once the node has joined a cluster, it builds ``NodeServices`` and resolves that holder.
+
+May depend on every package except ``cli``.
+"""

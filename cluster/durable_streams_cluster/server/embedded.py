@@ -1,7 +1,7 @@
-"""A node inside another program: ``async with EmbeddedNode("./data") as node``, and ``node.asgi`` mounted in its app.
+"""A node inside another program: ``async with EmbeddedNode("./data") as node``, with ``node.asgi`` mounted in its app.
 
-It is the composition root of a node without its doors: no HTTP listener, no peers, no probes, no signals, no logging.
-Requests come from the program's server (``http_api.mount``), and over gRPC if that was asked for.
+This composition root has no HTTP, peer or ops listener, installs no signal handlers and does not configure logging.
+Requests arrive through the program's own server (``http_api.mount``) and, optionally, over gRPC.
 """
 
 import asyncio
@@ -11,32 +11,24 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import TracebackType
 from typing import Any, Self
 
-from durable_streams_cluster.admin.service import Operating
-from durable_streams_cluster.admin.status import Reports, Standing
-from durable_streams_cluster.api.backpressure import ResponseBudget
+from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.deferred import Deferred
-from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, DiskHangs, Unavailable
-from durable_streams_cluster.common.limits import GrpcLimits
+from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, Unavailable
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import BY_KEY, SETTINGS, Address, unknown_key
-from durable_streams_cluster.grpc_api.extensions import RpcHandlers
-from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
-from durable_streams_cluster.grpc_api.server import GrpcServer
+from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S
 from durable_streams_cluster.http_api.mount import MountedApp, MountedFrontend
-from durable_streams_cluster.membership.topology import Whereabouts
 from durable_streams_cluster.server import open_store
-from durable_streams_cluster.server.features import GRPC_SERVICES
+from durable_streams_cluster.server.readiness import Readiness
 from durable_streams_cluster.server.security import Security
-from durable_streams_cluster.server.services import Serving
+from durable_streams_cluster.server.services import NodeServices, build_grpc_server, close_store
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.memory import MemoryKv
-from durable_streams_cluster.telemetry.health import Check, failing
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.tracing import traces
-from durable_streams_cluster.transport.broadcast import Spreading
-from durable_streams_cluster.transport.interface import Nowhere
+from durable_streams_cluster.transport.broadcast import Broadcaster
 
 log = logging.getLogger(__name__)
 
@@ -46,8 +38,8 @@ TAKEN = (
 )
 """Settings that an embedded node has; others are of listeners, of a cluster or of a process."""
 NO_LISTENER = "127.0.0.1:0"
-GRACE_S = 1.0
-"""Of live reads, after a failure, to end by themselves; and of calls over gRPC, at the end, for answers to leave."""
+FAILURE_GRACE_S = 1.0
+"""Time for live reads to end by themselves after a failure."""
 
 
 class EmbeddedNode:
@@ -141,9 +133,11 @@ class EmbeddedNode:
             security = Security(self._config.auth_file, None, clock=SystemClock())
             config, stored, kv = await self._open()
             self.failed = asyncio.Event()
-            run = self._run = _Run(config, security, stored, kv, self._mount, self.failed)
+            run = self._run = _Run(
+                config=config, security=security, stored=stored, kv=kv, mount=self._mount, failed=self.failed
+            )
             try:
-                await run.start(config.listen.grpc if self._listens else None)
+                await run.start(grpc=self._listens)
             except BaseException:
                 await self._stop(run)
                 raise
@@ -163,7 +157,8 @@ class EmbeddedNode:
 
         """
         run = self._run
-        assert run is not None
+        if run is None:
+            raise RuntimeError("this node is not running")
         try:
             await self._stop(run)
         finally:
@@ -203,10 +198,11 @@ class EmbeddedNode:
 
 
 class _Run:
-    """From one start to its end."""
+    """One run of an embedded node, from start to stop."""
 
     def __init__(
         self,
+        *,
         config: Config,
         security: Security,
         stored: StoredIdentity,
@@ -217,120 +213,93 @@ class _Run:
         self._config = config
         self._security = security
         self._stored = stored
+        self._kv = kv
         self._mount = mount
         self._failed = failed
+        self._tasks: list[asyncio.Task[None]] = []
+        self._services = Deferred[NodeServices[MountedFrontend]]()
         self._metrics = Metrics()
-        self._backend, broadcaster = Deferred[StreamsBackend](), Spreading()
-        self._calls = StreamsHandlers(
-            backend=self._backend,
-            broadcaster=broadcaster,
-            budget=ResponseBudget(config.limits),
-            limits=config.limits,
+        self._readiness = Readiness({"cluster": lambda: (self._services.value is not None, stored.cluster)})
+        self._broadcaster = Broadcaster(None)
+        admin = AdminService(
+            backend=self._services.map(lambda services: services.admin_backend),
+            peers=None,
+            standalone_reason="this node is part of another program, and stays alone",
+            diagnostics={},
+        )
+        self._grpc = build_grpc_server(
+            config=config,
+            security=security,
+            services=self._services,
+            admin=admin,
+            broadcaster=self._broadcaster,
+            readiness=self._readiness,
             metrics=self._metrics,
             traces=traces(wanted=config.traces),
         )
-        self._watching: asyncio.Task[None] | None = None
-        serving = Serving(
-            config,
-            kv,
-            stored,
-            SystemClock(),
-            self._metrics,
-            self._calls,
-            self._fail,
-            authenticator=security.guard,
-            broadcaster=broadcaster,
-            transport=Nowhere(),
-        )
-        self._serving = serving
-        serving.attach(MountedFrontend(mount=mount, app=serving.app, budget=serving.app.budget))
-        self._ready: Mapping[str, Check] = {"draining": self._not_draining, **serving.checks}
-        self._draining = False
-        self._clients: GrpcServer | None = None
-        self._ending: asyncio.Task[None] | None = None
         self.target: str | None = None
-        """See ``EmbeddedNode``."""
 
     @property
     def failure(self) -> BaseException | None:
-        """See ``EmbeddedNode``."""
-        return self._serving.driver.failure
+        """The error that stopped the node, if any."""
+        return self._services.value.driver.failure if self._services.value is not None else None
 
-    async def start(self, grpc: Address | None) -> None:
-        """Serve, also at ``grpc``."""
-        await self._serving.start()
-        self._watching = asyncio.create_task(self._security.watch(), name="security")
-        if grpc is None:
-            return
-        operating = Operating(None, "this node is part of another program, and stays alone")
-        operating.attach(Reports(self._stored, self._serving.driver, self._standing, None))
-        serving, rpc_handlers = self._serving, Deferred[RpcHandlers]()
-        rpc_handlers.resolve(serving.rpc_handlers)
-        clients = GrpcServer(
-            grpc,
+    async def start(self, *, grpc: bool) -> None:
+        """Serve HTTP requests and, if ``grpc`` is true, gRPC calls."""
+        if grpc:
+            await self._grpc.start()
+            self.target = str(Address(self._config.listen.grpc.host, self._grpc.port))
+        services = NodeServices(
+            config=self._config,
+            kv=self._kv,
+            stored=self._stored,
             authenticator=self._security.guard,
-            certificates=None,
-            streams=self._calls,
-            admin=operating,
-            feature_services=GRPC_SERVICES,
-            feature_handlers=rpc_handlers,
-            is_ready=lambda: not failing(self._ready),
-            limits=GrpcLimits.of(self._config.limits),
+            peering=None,
+            broadcaster=self._broadcaster,
+            grpc_handlers=self._grpc.streams,
+            client_address=self.target or "",
+            create_frontend=lambda app: MountedFrontend(mount=self._mount, app=app, budget=app.budget),
+            streams_url=lambda _: "",  # Only the embedding program knows where the application is mounted.
+            readiness=self._readiness,
+            clock=SystemClock(),
             metrics=self._metrics,
+            on_fatal=self._on_fatal,
         )
-        await clients.start()
-        self._clients, self.target = clients, str(Address(grpc.host, clients.port))
-        topology = Whereabouts(self._stored, self.target, serving.driver, dict)
-        self._backend.resolve(
-            StreamsBackend(
-                streams=serving.streams,
-                topology=topology,
-                controls=serving.controls,
-                streams_url=str,
-            )
-        )
+        self._services.resolve(services)
+        await services.start()
+        self._tasks.append(asyncio.create_task(self._security.watch(), name="security"))
 
     def drain(self) -> None:
-        """See ``EmbeddedNode``."""
-        self._draining = True
-        self._serving.app.drain()
-        self._calls.drain()
-        if self._clients is not None:
-            self._clients.health.look()
+        """Report not ready and end live reads. Other requests continue."""
+        self._readiness.draining = True
+        if self._services.value is not None:
+            self._services.value.app.drain()
+        self._grpc.streams.drain()
+        self._grpc.health.look()
 
     async def stop(self) -> None:
-        """Drain, and close everything. Raises DiskHangs."""
+        """Drain, and close the listener and the store. Raises DiskHangs."""
         self.drain()
         try:
-            await self._serving.drain()
-            if self._clients is not None:
-                await self._clients.stop(GRACE_S)
-            closed = await asyncio.to_thread(self._serving.driver.close)
+            if self._services.value is not None:
+                await self._services.value.drain()
+            await self._grpc.stop(SHUTDOWN_GRACE_S)
+            await close_store(self._services.value, self._kv)
         finally:
-            for task in (self._ending, self._watching):
-                if task is not None:
-                    task.cancel()
-        if not closed:
-            raise DiskHangs("the disk does not answer, and the store is left open; what was acknowledged is stored")
+            for task in self._tasks:
+                task.cancel()
 
-    def _fail(self, failure: BaseException) -> None:
+    def _on_fatal(self, failure: BaseException) -> None:
         self._failed.set()
         self._mount.refuse(Unavailable(f"the node of this program has failed: {failure}"))
         self.drain()
-        self._ending = asyncio.ensure_future(self._end())
+        self._tasks.append(asyncio.create_task(self._abort_requests(), name="abort"))
 
-    async def _end(self) -> None:
-        """Nothing is answered any more by a store that failed: whoever waits for it is told that nobody knows."""
-        await asyncio.sleep(GRACE_S)
+    async def _abort_requests(self) -> None:
+        """End the requests that a failed store will never answer. Their clients see an unknown outcome."""
+        await asyncio.sleep(FAILURE_GRACE_S)
         await self._mount.cut()
-        if self._clients is not None:
-            await self._clients.stop(GRACE_S)
-
-    def _standing(self) -> Standing:
-        return Standing(failing(self._ready), self._draining)
-
-    def _not_draining(self) -> tuple[bool, str]:
-        return not self._draining, "draining" if self._draining else "serving"
+        await self._grpc.stop(SHUTDOWN_GRACE_S)
 
 
 def _keys(settings: Mapping[str, object]) -> dict[str, object]:

@@ -1,12 +1,12 @@
-"""The composition root of a stand-alone gateway: builds every object of one, starts it, and drains it.
+"""The composition root of a standalone gateway.
 
-It has no replica: all that it holds is what is on its way, and the newest pages of the streams that are followed.
+A gateway has no replica. It holds only requests in flight and the newest pages of the streams that are being followed.
 """
 
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from random import SystemRandom
 
 from durable_streams_client import tokens
@@ -22,7 +22,6 @@ from durable_streams_client.transport.tls import Tls
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.errors import ConfigError
-from durable_streams_cluster.common.limits import OPS_CONNECTIONS
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses
 from durable_streams_cluster.config.schema import Address
@@ -33,8 +32,8 @@ from durable_streams_cluster.http_api.app import GatewayApp
 from durable_streams_cluster.http_api.tracing import Traced
 from durable_streams_cluster.http_server.server import HttpServer, connection_collector
 from durable_streams_cluster.server.features import build_gateway_features
-from durable_streams_cluster.server.security import Look, Security
-from durable_streams_cluster.telemetry.health import HealthApp
+from durable_streams_cluster.server.readiness import Readiness, build_ops_server
+from durable_streams_cluster.server.security import Reloader, Security
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.tracing import traces
 
@@ -76,8 +75,7 @@ async def run_gateway(
         transport = GrpcTransport(config.target, token, _to_nodes(config), waits_for_room=False)
     except OSError as error:
         raise ConfigError(f"target-ca: {error}") from None
-    security.more.append(_renewing(transport))
-    gateway = Gateway(config, security, transport, clock, shares_port=shares_port)
+    gateway = Gateway(config=config, security=security, transport=transport, clock=clock, shares_port=shares_port)
     starting = asyncio.create_task(gateway.start(on_ready), name="start")
     stopped = asyncio.create_task(stopping.wait(), name="stopping")
     try:
@@ -99,7 +97,7 @@ def _to_nodes(config: GatewayConfig) -> Tls | None:
     return Tls(config.target_ca, *((own.certificate, own.key) if own is not None else ()))
 
 
-def _renewing(transport: GrpcTransport) -> Look:
+def _renewing(transport: GrpcTransport) -> Reloader:
     """Takes over what changes of these files; what is wrong with them is said once."""
     said = ""
 
@@ -137,22 +135,21 @@ class OwnToken:
 
 
 class Gateway:
-    """One gateway."""
+    """The listeners and the lifecycle of a gateway."""
 
     def __init__(
         self,
+        *,
         config: GatewayConfig,
         security: Security,
         transport: GrpcTransport,
         clock: Clock,
-        *,
         shares_port: bool = False,
     ) -> None:
         """``transport`` is closed at the end."""
         limits = config.limits
         self._config = config
         self._transport = transport
-        self._draining = False
         self._reach = Reach(transport, ", ".join(config.target))
         self.metrics = Metrics()
         streams = self.streams = RemoteStreams(transport, limits)
@@ -187,30 +184,24 @@ class Gateway:
             shares_port=shares_port,
             secured=security.clients,
         )
-        health = HealthApp({"cluster": self._reach.check, "draining": self._not_draining}, self.metrics)
-        few = replace(limits, max_connections=OPS_CONNECTIONS)
-        self.ops = HttpServer(
-            health,
-            config.ops.host,
-            config.ops.port,
-            few,
-            budget=ResponseBudget(few),
-            origins=None,
-            name="ops",
-            secured=security.operators,
+        self._readiness = Readiness({"cluster": self._reach.check})
+        self.ops = build_ops_server(
+            config.ops, readiness=self._readiness, metrics=self.metrics, limits=limits, certificates=security.operators
         )
         self.metrics.register(connection_collector(http, self.ops))
         self.metrics.register(streams.collect_metrics)
-        self._looking: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self, on_ready: Callable[[Addresses], None]) -> None:
         """Listen, and call back when the cluster answers; until then requests are told that it does not."""
         await self.ops.start()
         await self.http.start()
-        self._looking.append(asyncio.create_task(self._reach.run(), name="reach"))
-        self._looking.append(asyncio.create_task(self._security.watch(), name="security"))
-        self._looking.append(asyncio.create_task(self._words.run(self._features.deliver), name="words"))
-        self._looking += [asyncio.create_task(task(), name=task.__qualname__) for task in self._features.tasks]
+        self._tasks.append(asyncio.create_task(self._reach.run(), name="reach"))
+        self._tasks.append(
+            asyncio.create_task(self._security.watch(reloaders=[_renewing(self._transport)]), name="security")
+        )
+        self._tasks.append(asyncio.create_task(self._words.run(self._features.deliver), name="words"))
+        self._tasks += [asyncio.create_task(task(), name=task.__qualname__) for task in self._features.tasks]
         try:
             async with asyncio.timeout(UNSERVED_S):
                 await self._reach.found.wait()
@@ -222,23 +213,20 @@ class Gateway:
 
     async def stop(self) -> None:
         """Not ready; live reads end with a control event; what is in flight is finished; then all is closed."""
-        self._draining = True
+        self._readiness.draining = True
         limit_s = self._config.limits.drain_timeout_s
         answers_s = max(limit_s - LAST_S, limit_s / 2)
         draining = asyncio.ensure_future(self.http.drain(limit_s))
-        await asyncio.sleep(0)  # As ``Serving.drain``: the port is closed before live reads end.
+        await asyncio.sleep(0)  # As ``NodeServices.drain``: the port is closed before live reads end.
         self.app.drain()
         await asyncio.wait([draining, asyncio.ensure_future(self._features.drain(answers_s))], timeout=answers_s)
-        for looking in self._looking:
-            looking.cancel()
+        for task in self._tasks:
+            task.cancel()
         await self._features.aclose()
         await self.streams.aclose()
         await self._transport.aclose()
         await draining
         await self.ops.stop()
-
-    def _not_draining(self) -> tuple[bool, str]:
-        return not self._draining, "draining" if self._draining else "serving"
 
 
 @dataclass(slots=True)
@@ -263,7 +251,7 @@ class Reach:
         return self._seen.reached, self._seen.words
 
     async def run(self) -> None:
-        """Look, again and again."""
+        """Reloader, again and again."""
         while True:
             await self.look()
             await asyncio.sleep(LOOK_S)

@@ -22,8 +22,8 @@ from durable_streams_cluster.storage.stream_store import StreamStore
 log = logging.getLogger(__name__)
 
 
-class Former(NamedTuple):
-    """Who a directory was whose store is used no more, and why it is not."""
+class CorruptStore(NamedTuple):
+    """A store that cannot be used: the identity that its directory had, and the corruption that was found."""
 
     identity: StoredIdentity
     reason: str

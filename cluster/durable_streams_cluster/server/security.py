@@ -1,8 +1,8 @@
-"""What a process shows of itself and asks of others: files that are read at the start, and again when they change."""
+"""The TLS and auth files of a process, loaded at startup and reloaded when they change."""
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 
 from durable_streams_cluster.auth.authenticator import Guard
@@ -12,33 +12,35 @@ from durable_streams_cluster.config.schema import TlsFiles
 from durable_streams_cluster.net.tls import Certificates
 from durable_streams_cluster.telemetry.metrics import Metric, gauge
 
-LOOK_S = 1.0
-"""What changes holds within five seconds, with ``access.guard.SPREAD_S``."""
-
 log = logging.getLogger(__name__)
 
-Look = Callable[[], Awaitable[object]]
+POLL_S = 1.0
+"""Together with ``authenticator.SPREAD_S``, this makes a change take effect within five seconds."""
+
+Reloader = Callable[[], Awaitable[object]]
 
 
 class Security:
-    """Of a node, or of a gateway."""
+    """The authenticator and the certificates of a node or gateway.
+
+    This is the only place that decides whether authentication is enabled: it is if an auth file is configured. Every
+    entry point receives :attr:`guard` as a required constructor argument.
+    """
 
     def __init__(
         self, auth_file: str | None, tls: TlsFiles | None, peer_tls: TlsFiles | None = None, *, clock: Clock
     ) -> None:
-        """Read the files. Raises ConfigError: one cannot be used."""
+        """Load the files. Raises ConfigError if one is invalid."""
         self._auth = AuthFile(auth_file, clock) if auth_file is not None else None
         self.clients = Certificates(tls) if tls is not None else None
         """Of listeners for clients; None: they are not encrypted."""
         self.operators = Certificates(replace(tls, ca=None)) if tls is not None else None
         """The same for probes, which have no certificate."""
         self.peers = Certificates(peer_tls) if peer_tls is not None else None
-        self.more: list[Look] = []
-        """What else may change."""
 
     @property
     def guard(self) -> Guard | None:
-        """Knows who asks; None: nobody is asked."""
+        """The authenticator, or None if authentication is disabled."""
         return self._auth.guard if self._auth is not None else None
 
     @property
@@ -54,12 +56,14 @@ class Security:
         expiry = {name: each.ends_s for name, each in certificates.items() if each is not None}
         yield gauge("certificate_ends_seconds", "Expiry time of the certificate, in Unix seconds.", expiry, "of")
 
-    async def watch(self, pause: Callable[[float], Awaitable[object]] = asyncio.sleep) -> None:
-        """Take over what changes, until cancelled; ``pause`` waits between two looks, in seconds."""
+    async def watch(
+        self, pause: Callable[[float], Awaitable[object]] = asyncio.sleep, *, reloaders: Sequence[Reloader] = ()
+    ) -> None:
+        """Reload changed files, and call ``reloaders``, once per second until cancelled."""
         while True:
-            await pause(LOOK_S)
+            await pause(POLL_S)
             files = (self._auth, self.clients, self.operators, self.peers)
-            for look in (*(each.look for each in files if each is not None), *self.more):
+            for look in (*(each.look for each in files if each is not None), *reloaders):
                 try:
                     await look()
                 except Exception:  # This goes on for as long as the process.

@@ -1,4 +1,4 @@
-"""What a node is once it is of a cluster: the replica and all that serves its streams."""
+"""The parts of a node that need a cluster identity, and the gRPC listener that waits for them."""
 
 import asyncio
 import contextlib
@@ -7,87 +7,133 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
-from typing import Protocol
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
+from durable_streams_cluster.admin.checkpoint import CheckpointService
+from durable_streams_cluster.admin.service import AdminBackend, AdminService
+from durable_streams_cluster.admin.status import StatusReporter
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.common.clock import SystemClock
+from durable_streams_cluster.common.deferred import Deferred
+from durable_streams_cluster.common.errors import DiskHangs
+from durable_streams_cluster.common.limits import GrpcLimits
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.metrics import DriverCollector
 from durable_streams_cluster.features.interface import NodeContext
-from durable_streams_cluster.grpc_api.extensions import RpcHandlers
-from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
+from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
+from durable_streams_cluster.grpc_api.server import GrpcServer
 from durable_streams_cluster.http_api.app import GatewayApp
-from durable_streams_cluster.raft import Room
+from durable_streams_cluster.membership.endpoint import PeerEndpoint
+from durable_streams_cluster.membership.join import JoinResult
+from durable_streams_cluster.membership.manager import MembershipManager
+from durable_streams_cluster.membership.topology import TopologyPublisher
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.replica.feature_level import LevelApplied
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
-from durable_streams_cluster.server.features import APPEND_VALIDATORS, build_node_features
+from durable_streams_cluster.server.features import APPEND_VALIDATORS, GRPC_SERVICES, build_node_features
+from durable_streams_cluster.server.readiness import Readiness, check_disk, check_leader, check_promoted
+from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.storage import data_dir
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.telemetry.health import Check
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.transport.broadcast import Spreading
-from durable_streams_cluster.transport.interface import Transport
+from durable_streams_cluster.transport.broadcast import Broadcaster
+from durable_streams_cluster.transport.interface import Nowhere
+
+if TYPE_CHECKING:
+    from durable_streams_cluster.telemetry.otel import Traces
 
 log = logging.getLogger(__name__)
 
-UNREADY_TICKS = 60
-"""Three seconds. A node that knows no leader for so long is not ready."""
-UNSERVED_S = 10.0
-"""A start that waits so long for a leader says what it takes, in the log."""
-LAST_S = 2.0
-"""Before the end, whoever still waits is answered."""
-LEAST_S = 0.5
-"""For each step of an end, also when those before took all the time that there was."""
-LOST_FOR_GOOD = (
-    "Next step: start the nodes that are down; if a majority is lost for good, see durable-streams admin recover --help"
-)
+SLOW_START_S = 10.0
+"""A start that has waited this long for a leader logs the reason."""
+FINAL_REPLY_S = 2.0
+"""Requests that are still waiting this long before the drain deadline receive an error."""
+MIN_DRAIN_STEP_S = 0.5
+"""Time that each drain step gets even after the deadline has passed."""
 
 
-class Front(Protocol):
-    """How requests over HTTP come to ``Serving.app``: by a listener (``HttpServer``), or from another server."""
+class HttpFrontend(Protocol):
+    """The source of HTTP requests: a listener, or the server of the embedding program."""
 
     async def start(self) -> None:
-        """From now on requests come in. Raises ConfigError."""
+        """Accept requests. Raises ConfigError if the address is unavailable."""
         ...
 
     async def drain(self, timeout_s: float) -> bool:
-        """No more come in; return when all are answered, or with False when the time was up, and the rest cut off."""
+        """Reject new requests and wait for the open ones. Return False if some had to be aborted."""
         ...
 
     async def stop(self) -> None:
-        """Cut off whatever is left."""
+        """Abort all remaining requests."""
         ...
 
 
-class Serving:
-    """Built at once, started once, stopped once."""
+F = TypeVar("F", bound=HttpFrontend)
+
+
+class Peering(NamedTuple):
+    """The peer listener of a node and the outcome of its bootstrap or join."""
+
+    endpoint: PeerEndpoint
+    joined: JoinResult
+
+
+class NodeServices(Generic[F]):
+    """The replica and everything that serves its streams. Built once, after the node has joined a cluster.
+
+    Args:
+        config: The node's configuration.
+        kv: The open store. ``driver.close`` closes it.
+        stored: The node's identity.
+        authenticator: None disables authentication.
+        peering: None on a node that cannot have peers (in-memory or embedded).
+        broadcaster: Carries the features' broadcast messages.
+        grpc_handlers: The handlers of the gRPC listener. They are drained together with HTTP.
+        client_address: The advertised gRPC address.
+        create_frontend: Builds the HTTP frontend around the application.
+        streams_url: Returns the URL prefix of streams at a frontend. Called only after the frontend is built.
+        readiness: Receives the replica's checks.
+        clock: The source of time.
+        metrics: Receives the collectors of these services.
+        on_fatal: Called when the node cannot continue.
+
+    """
 
     def __init__(
         self,
+        *,
         config: Config,
         kv: Kv,
         stored: StoredIdentity,
+        authenticator: Guard | None,
+        peering: Peering | None,
+        broadcaster: Broadcaster,
+        grpc_handlers: StreamsHandlers,
+        client_address: str,
+        create_frontend: Callable[[GatewayApp], F],
+        streams_url: Callable[[F], str],
+        readiness: Readiness,
         clock: SystemClock,
         metrics: Metrics,
-        calls: StreamsHandlers,
-        fatal: Callable[[BaseException], None],
-        *,
-        authenticator: Guard | None,
-        broadcaster: Spreading,
-        transport: Transport,
+        on_fatal: Callable[[BaseException], None],
     ) -> None:
-        """``calls`` are answered from here; ``fatal``: see ``Driver``. Before the start: :meth:`attach`."""
         self._config = config
         self._clock = clock
+        self._grpc_handlers = grpc_handlers
+        self._background_task: asyncio.Task[None] | None = None
+        self._has_caught_up = False
+        """Whether the replica has applied everything that was acknowledged before this start."""
+        endpoint = peering.endpoint if peering is not None else None
+
         rng = SystemRandom()
         identity = ReplicaIdentity(
             node=stored.node,
@@ -102,165 +148,214 @@ class Serving:
             clock=clock,
             limits=config.limits,
             metrics=metrics,
-            transport=transport,
-            traces=calls.traces,
+            transport=endpoint.transport if endpoint is not None else Nowhere(),
+            traces=grpc_handlers.traces,
             data_dir=config.data_dir,
-            on_fatal=fatal,
+            on_fatal=on_fatal,
         )
         if isinstance(kv, RocksKv):
-            driver.subscribe(self._know_level)
-            self._know_level(LevelApplied(driver.status().feature_level))
-        self.streams = LocalStreams(
+            driver.subscribe(self._record_feature_level)
+            self._record_feature_level(LevelApplied(driver.status().feature_level))
+
+        streams = self._streams = LocalStreams(
             driver.group, config.limits, policies=config.policies, guard=authenticator, validators=APPEND_VALIDATORS
         )
-        features = self._features = build_node_features(
+        features = self.features = build_node_features(
             NodeContext(
                 config=config,
-                streams=self.streams,
+                streams=streams,
                 group=driver.group,
                 clock=clock,
                 rng=rng,
                 metrics=metrics,
-                publish=partial(broadcaster.say, self),
+                publish=partial(broadcaster.publish, self),
             )
         )
-        broadcaster.join(self, features.deliver)
-        self.app = GatewayApp(
-            streams=self.streams,
+        broadcaster.subscribe(self, features.deliver)
+        self._background = Jobs(
+            driver.group,
+            streams,
+            end_live_reads=self._end_live_reads,
+            tasks=[driver.run_maintenance, *features.tasks],
+            leader_tasks=features.leader_tasks,
+        )
+
+        app = self.app = GatewayApp(
+            streams=streams,
             authenticator=authenticator,
-            budget=calls.budget,
+            budget=grpc_handlers.budget,
             limits=config.limits,
             clock=clock,
-            rng=SystemRandom(),
+            rng=rng,
             metrics=metrics,
             public_url=config.public_url,
             extensions=features.http,
         )
-        self._front: Front | None = None
-        self.controls = features.controls
-        self.rpc_handlers: RpcHandlers = features.rpc_handlers
-        self._calls = calls
-        metrics.register(DriverCollector(driver, kv=kv, clock=clock, cluster=stored.cluster).collect)
-        self._chores = Jobs(
-            driver.group,
-            self.streams,
-            end_live_reads=self._end_live,
-            tasks=[driver.run_maintenance, *features.tasks],
-            leader_tasks=features.leader_tasks,
+        frontend = self.frontend = create_frontend(app)
+        self.grpc_backend = StreamsBackend(
+            streams=streams,
+            topology=TopologyPublisher(
+                stored=stored,
+                client_address=client_address,
+                driver=driver,
+                peer_client_addresses=lambda: endpoint.transport.clients if endpoint is not None else {},
+            ),
+            controls=features.controls,
+            streams_url=partial(streams_url, frontend),
         )
-        self._jobs: asyncio.Task[None] | None = None
-        self._served = False
-        """Since the start, this node has shown all that was acknowledged before."""
 
-    def attach(self, front: Front) -> None:
-        """Let requests over HTTP come in by ``front``, once it is started."""
-        self._front = front
+        status = StatusReporter(
+            stored=stored, driver=driver, readiness=readiness.status, rpc=endpoint.rpc if endpoint is not None else None
+        )
+        checkpoints = None
+        self.membership: MembershipManager | None = None
+        if peering is not None:
+            self.membership = MembershipManager(
+                joined=peering.joined,
+                driver=driver,
+                transport=peering.endpoint.transport,
+                rpc=peering.endpoint.rpc,
+                persist=peering.endpoint.persist,
+                client_address=client_address,
+                on_payload=broadcaster.intercept(driver.deliver),
+                local_status=status.own,
+            )
+            if isinstance(kv, RocksKv):
+                checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored)
+        self.admin_backend = AdminBackend(status=status, checkpoints=checkpoints)
 
-    def _know_level(self, event: ReplicaEvent) -> None:
-        """Builds that do not know what was applied here must not open the directory any more."""
-        if isinstance(event, LevelApplied):
-            try:
-                data_dir.know_level(Path(self._config.data_dir), event.level)
-            except OSError as error:  # The next start does it.
-                log.warning("%s cannot be marked for builds before this one: %s", self._config.data_dir, error)
+        metrics.register(DriverCollector(driver, kv=kv, clock=clock, cluster=stored.cluster).collect)
+        readiness.checks.update(
+            {
+                "leader": self._check_leader,
+                "caught-up": self._check_caught_up,
+                "disk": lambda: check_disk(driver.status()),
+            }
+        )
 
     async def start(self) -> None:
-        """Replay what the log holds, find a leader or be it, and listen; returns when requests are answered."""
-        assert self._front is not None
-        await self.driver.start(self.streams.lifetimes)
-        # Before anything is served, which may take for ever: requests are given up, and a disk that gets room is seen.
-        self._jobs = asyncio.create_task(self._chores.run(), name="jobs")
-        self._jobs.add_done_callback(self._jobs_ended)
-        await self._front.start()
+        """Replay the log and accept HTTP requests. Return once there is a leader and the replica has caught up."""
+        if self.membership is not None:
+            self.membership.start()
+        await self.driver.start(self._streams.lifetimes)
+        # The wait for a leader is unbounded. Meanwhile, requests must time out and freed disk space must be noticed.
+        self._background_task = asyncio.create_task(self._background.run(), name="jobs")
+        self._background_task.add_done_callback(self._on_background_done)
+        await self.frontend.start()
         try:
-            async with asyncio.timeout(UNSERVED_S):
+            async with asyncio.timeout(SLOW_START_S):
                 await self.driver.wait_until_serving()
         except TimeoutError:
             if not self.driver.status().removal_notice:
-                log.warning("nothing is served yet: %s", self._has_leader()[1])
+                log.warning("nothing is served yet: %s", self._check_leader()[1])
             await self.driver.wait_until_serving()
-        self._served = True
+        self._has_caught_up = True
 
     async def drain(self) -> None:
-        """Let another node lead; live reads end with a control event; what is in flight is finished, or time is up."""
-        assert self._front is not None
-        ends_ms = self._clock.steady_ms() + 1000 * self._config.limits.drain_timeout_s
+        """Transfer leadership, end live reads, and finish the requests in flight within the drain timeout."""
+        deadline_ms = self._clock.steady_ms() + 1000 * self._config.limits.drain_timeout_s
 
-        def left_s() -> float:
-            return max(LEAST_S, (ends_ms - self._clock.steady_ms()) / 1000)
+        def remaining_s() -> float:
+            return max(MIN_DRAIN_STEP_S, (deadline_ms - self._clock.steady_ms()) / 1000)
 
         await self.driver.transfer_leadership()
         self.driver.begin_shutdown()
         healthy = self.driver.failure is None
-        # Where there is no majority, some wait longer than there is time: they are told, rather than cut off.
-        left = left_s()
-        tell = partial(self.driver.give_up_overdue, ends=True)
-        telling = asyncio.get_running_loop().call_later(max(left - LAST_S, left / 2), tell)
-        ending: list[Awaitable[object]] = []
+        # Without a quorum, requests would outlast the deadline. Send them an error before their connections close.
+        budget_s = remaining_s()
+        fail_waiting = asyncio.get_running_loop().call_later(
+            max(budget_s - FINAL_REPLY_S, budget_s / 2), partial(self.driver.give_up_overdue, ends=True)
+        )
+        pending: list[Awaitable[object]] = []
         if healthy:
-            # The port is closed before live reads end. Their clients come back at once: a connection that is made while
-            # a listener closes is reset, with the request on it.
-            ending.append(asyncio.ensure_future(self._front.drain(left_s())))
+            # Close the port before ending live reads. Their clients reconnect at once, and a connection that is made
+            # while a listener closes is reset together with its request.
+            pending.append(asyncio.ensure_future(self.frontend.drain(remaining_s())))
             await asyncio.sleep(0)
         self.app.drain()
-        self._calls.drain()
-        ending.append(self._features.drain(left_s() if healthy else 0))
-        await asyncio.gather(*ending)
+        self._grpc_handlers.drain()
+        pending.append(self.features.drain(remaining_s() if healthy else 0))
+        await asyncio.gather(*pending)
         if healthy:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.driver.drain(), left_s())
-        telling.cancel()
-        if self._jobs is not None:
-            self._jobs.cancel()
-        await self._features.aclose()
-        await self._front.stop()
+                await asyncio.wait_for(self.driver.drain(), remaining_s())
+        fail_waiting.cancel()
+        if self._background_task is not None:
+            self._background_task.cancel()
+        await self.features.aclose()
+        await self.frontend.stop()
 
-    def _end_live(self) -> None:
+    def _record_feature_level(self, event: ReplicaEvent) -> None:
+        """Mark the data directory, so that builds that lack the applied feature level refuse to open it."""
+        if isinstance(event, LevelApplied):
+            try:
+                data_dir.know_level(Path(self._config.data_dir), event.level)
+            except OSError as error:  # The next start retries.
+                fields = {"data_dir": self._config.data_dir, "error": str(error)}
+                log.warning("failed to record the feature level", extra={"fields": fields})
+
+    def _end_live_reads(self) -> None:
         self.app.live.end()
-        self._calls.follows.end()
+        self._grpc_handlers.follows.end()
 
-    def _jobs_ended(self, jobs: asyncio.Task[None]) -> None:
-        if not jobs.cancelled() and (error := jobs.exception()) is not None:
+    def _on_background_done(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
             self.driver.fail(error)
 
-    @property
-    def checks(self) -> dict[str, Check]:
-        """Of ``/readyz``."""
-        return {"leader": self._has_leader, "caught-up": self._has_caught_up, "disk": self._has_room}
-
-    def _has_leader(self) -> tuple[bool, str]:
+    def _check_leader(self) -> tuple[bool, str]:
         if self.driver.failure is not None:
             return False, "failed, and stopping"
-        status = self.driver.status()
-        # An election takes less, and waits for it are bounded: a probe in the midst of one moves no traffic.
-        led = status.is_active_leader if status.is_sole_voter else status.leaderless_ticks < UNREADY_TICKS
-        text = f"{status.role.value} in term {status.term}, led by {status.leader or 'nobody'}"
-        if status.leader is not None:
-            return led, text
-        if status.removal_notice:
-            return False, text
-        return led, f"{text} (a majority of {', '.join(status.membership.voters)} is needed). {LOST_FOR_GOOD}"
+        return check_leader(self.driver.status())
 
-    def _has_caught_up(self) -> tuple[bool, str]:
-        # Before that it cannot answer; and whoever restarts nodes one by one must not take a voter for this one's sake.
-        if not self._served:
+    def _check_caught_up(self) -> tuple[bool, str]:
+        # Until then the node cannot serve reads, and a rolling restart must not take down the next voter.
+        if not self._has_caught_up:
             return False, "starting: not all is here that was acknowledged before"
-        status = self.driver.status()
-        member = status.membership.member(self.driver.identity.node)
-        if member is not None and member.rises and not member.voter:
-            return False, "a learner: it counts for no majority until it has caught up"
-        return True, "as a voter" if member is not None and member.voter else "as a learner"
+        return check_promoted(self.driver.status(), self.driver.identity.node)
 
-    def _has_room(self) -> tuple[bool, str]:
-        # Reads go on without room. But of several nodes, those that take everything should get the traffic: also those
-        # that give to a leader with room what they have none for. One that takes nothing falls behind.
-        status = self.driver.status()
-        space, refusing = status.disk.summary, status.disk.rejects_writes
-        if status.is_leader or status.is_sole_voter:
-            lacking = status.quorum_lacks_space
-            others = "; the disks of too many others are almost full: appends are refused" if lacking else ""
-            # Where there is no other one, nobody could reach this one to read, or to delete what fills the disk.
-            return status.is_sole_voter or not refusing, f"{space}{': appends are refused' if refusing else others}"
-        if status.disk.pressure is Room.NONE:
-            return False, f"{space}: nothing is taken from the leader, and what is new is not shown"
-        return True, f"{space}{': not fit to lead' if refusing else ''}"
+
+def build_grpc_server(
+    *,
+    config: Config,
+    security: Security,
+    services: Deferred[NodeServices[Any]],
+    admin: AdminService,
+    broadcaster: Broadcaster,
+    readiness: Readiness,
+    metrics: Metrics,
+    traces: "Traces | None",
+) -> GrpcServer:
+    """Build a node's gRPC listener. It can start before ``services`` is resolved."""
+    return GrpcServer(
+        config.listen.grpc,
+        authenticator=security.guard,
+        certificates=security.clients,
+        streams=StreamsHandlers(
+            backend=services.map(lambda built: built.grpc_backend),
+            broadcaster=broadcaster,
+            budget=ResponseBudget(config.limits),
+            limits=config.limits,
+            metrics=metrics,
+            traces=traces,
+        ),
+        admin=admin,
+        feature_services=GRPC_SERVICES,
+        feature_handlers=services.map(lambda built: built.features.rpc_handlers),
+        is_ready=readiness.is_ready,
+        limits=GrpcLimits.of(config.limits),
+        metrics=metrics,
+    )
+
+
+async def close_store(services: NodeServices[Any] | None, kv: Kv | None) -> None:
+    """Close the store, through the driver if there is one.
+
+    Raises:
+        DiskHangs: The disk does not respond. RocksDB's threads then block a normal exit; only ``os._exit`` works.
+
+    """
+    if services is not None:
+        if not await asyncio.to_thread(services.driver.close):
+            raise DiskHangs("the disk does not answer, and the store is left open; what was acknowledged is stored")
+    elif kv is not None:
+        await asyncio.to_thread(kv.close)

@@ -1,13 +1,12 @@
-"""What is said beside the log: who is at which document. To all, at once, and never again.
+"""Best-effort broadcast of ephemeral messages, such as Yjs awareness, that bypass the Raft log.
 
-Whoever wants to hear it joins: what serves documents here, and each gateway. Other nodes hear it on the stream of
-Raft's messages, to which it gives way. What is lost is said anew by who said it.
+Subscribers are the node's features and its connected gateways. Messages to other nodes share the Raft connection, at a
+lower priority. Nothing is retransmitted: a publisher repeats what matters.
 """
 
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Protocol
 
 import msgspec
 
@@ -15,100 +14,86 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.transport.listener import OnPayload
 
-MARK = b"\xc1"
-"""What is marked so is said beside the log: no message of Raft begins with it."""
-GATHER_S = 0.005
-"""What is said within this time travels together."""
-MOST_BYTES = 256 * KIB
-"""Of what travels together."""
-
-Hear = Callable[[str, bytes], object]
-"""Is given where something was said, and the words."""
-
 log = logging.getLogger(__name__)
+
+MARK = b"\xc1"
+"""Prefix of broadcast payloads. No Raft message starts with this byte."""
+LINGER_S = 0.005
+"""Messages published within this time are sent in one batch."""
+MAX_BATCH_BYTES = 256 * KIB
+
+Subscriber = Callable[[str, bytes], object]
+"""Receives the topic and the payload."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[str, bytes]]).decode
 
 
-class Others(Protocol):
-    """How other nodes are reached (``Peers``)."""
-
-    def tell_all(self, payload: bytes) -> None:
-        """Send it to each peer that takes what is said beside the log; it may be lost."""
-        ...
-
-
-class Gathered:
-    """Words that are handed on together."""
+class Batcher:
+    """Collector of messages that passes them to ``send`` in batches."""
 
     def __init__(self, send: Callable[[list[tuple[str, bytes]]], None]) -> None:
         self._send = send
-        self._said: list[tuple[str, bytes]] = []
+        self._batch: list[tuple[str, bytes]] = []
         self._size = 0
-        self._due: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, where: str, words: bytes) -> None:
-        """Hand these on soon."""
-        self._said.append((where, words))
-        self._size += len(words)
-        if self._size >= MOST_BYTES:
-            self.flush()
-        elif self._due is None:
-            self._due = asyncio.get_running_loop().call_later(GATHER_S, self.flush)
+    def add(self, topic: str, payload: bytes) -> None:
+        """Queue a message for the next batch."""
+        self._batch.append((topic, payload))
+        self._size += len(payload)
+        if self._size >= MAX_BATCH_BYTES:
+            self._flush()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._flush)
 
-    def flush(self) -> None:
-        """Do it now."""
-        if self._due is not None:
-            self._due.cancel()
-        said, self._said, self._size, self._due = self._said, [], 0, None
-        self._send(said)
+    def _flush(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        batch, self._batch, self._size, self._timer = self._batch, [], 0, None
+        self._send(batch)
 
 
-class Spreading:
-    """Of one node."""
+class Broadcaster:
+    """Hub that delivers each message to the local subscribers and to all peers."""
 
-    def __init__(self) -> None:
-        self.others: Others | None = None
-        self._joined: dict[object, Hear] = {}
-        self._gathered = Gathered(self._tell_others)
+    def __init__(self, send_to_peers: Callable[[bytes], None] | None) -> None:
+        """``send_to_peers`` is None on a node that cannot have peers."""
+        self._subscribers: dict[object, Subscriber] = {}
+        self._outbound = None if send_to_peers is None else Batcher(lambda batch: send_to_peers(MARK + _encode(batch)))
 
-    def join(self, token: object, hear: Hear) -> None:
-        """From now on ``hear`` is told what all others say."""
-        self._joined[token] = hear
+    def subscribe(self, key: object, subscriber: Subscriber) -> None:
+        """Deliver to ``subscriber`` every message that is not published under ``key``."""
+        self._subscribers[key] = subscriber
 
-    def leave(self, token: object) -> None:
-        """No more."""
-        self._joined.pop(token, None)
+    def unsubscribe(self, key: object) -> None:
+        """Remove the subscriber registered under ``key``, if any."""
+        self._subscribers.pop(key, None)
 
-    def say(self, token: object, where: str, words: bytes) -> None:
-        """Tell all but who says it."""
-        self._tell(token, where, words)
-        if self.others is not None:
-            self._gathered.add(where, words)
+    def publish(self, key: object, topic: str, payload: bytes) -> None:
+        """Send a message to all peers and to every subscriber except the one registered under ``key``."""
+        self._deliver(key, topic, payload)
+        if self._outbound is not None:
+            self._outbound.add(topic, payload)
 
-    def _tell(self, token: object, where: str, words: bytes) -> None:
-        for each, hear in tuple(self._joined.items()):
-            if each is not token:
-                hear(where, words)
+    def intercept(self, on_payload: OnPayload) -> OnPayload:
+        """Return a payload handler that consumes broadcasts and passes everything else to ``on_payload``."""
 
-    def _tell_others(self, said: list[tuple[str, bytes]]) -> None:
-        if self.others is not None:
-            self.others.tell_all(MARK + _encode(said))
-
-    def before(self, on_payload: OnPayload) -> OnPayload:
-        """Take from what peers send what is said beside the log; the rest is for ``on_payload``."""
-
-        def deliver(sender: NodeId, incarnation: int, payload: bytes) -> None:
+        def receive(sender: NodeId, incarnation: int, payload: bytes) -> None:
             if not payload.startswith(MARK):
                 on_payload(sender, incarnation, payload)
                 return
             try:
-                said = _decode(payload[1:])
+                batch = _decode(payload[1:])
             except (msgspec.DecodeError, UnicodeDecodeError):
-                log.warning("%s said what cannot be read", sender)
+                log.warning("dropped malformed broadcast", extra={"fields": {"peer": sender}})
                 return
-            for where, words in said:
-                self._tell(self, where, words)
+            for topic, message in batch:
+                self._deliver(self, topic, message)
 
-        return deliver
+        return receive
+
+    def _deliver(self, publisher: object, topic: str, payload: bytes) -> None:
+        for key, subscriber in tuple(self._subscribers.items()):
+            if key is not publisher:
+                subscriber(topic, payload)

@@ -1,12 +1,15 @@
-"""How a node reaches the others (``peers`` is the real one): what the driver needs of it, and what ``membership``."""
+"""Protocols of the peer transport. The simulator provides its own implementations."""
 
 from collections.abc import Mapping
 from typing import Protocol
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address
+from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.transport.handshake import Identity
+from durable_streams_cluster.transport.rpc_codec import Asked
 from durable_streams_cluster.transport.send_queue import Kind
+from durable_streams_proto.v1.peer_pb2 import ChangeReply, ReportReply
 
 
 class Transport(Protocol):
@@ -60,8 +63,28 @@ class Links(Transport, Protocol):
         """A peer that is believed says where it listens."""
         ...
 
+    def tell_all(self, payload: bytes) -> None:
+        """Send a broadcast payload to every peer. It may be lost."""
+        ...
+
     def is_connected(self, node: NodeId) -> bool:
         """Whether messages of Raft reach this peer."""
+        ...
+
+
+class PeerRpc(Protocol):
+    """Client of one-shot peer RPCs. Every method returns in bounded time or raises ConnectionError."""
+
+    async def introduce(self, address: str, said: Said) -> Said:
+        """Exchange bootstrap information with the node at ``address``."""
+        ...
+
+    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> ChangeReply:
+        """Request a membership change."""
+        ...
+
+    async def report(self, address: str, cluster: str) -> ReportReply:
+        """Return the status of a node of ``cluster``."""
         ...
 
 

@@ -65,7 +65,7 @@ class Listener:
         limits: PeerLimits,
         certificates: Certificates | None,
     ) -> None:
-        """``on_handshake`` receives each accepted peer that reports its address. ``certificates``: None disables mTLS."""
+        """``on_handshake`` gets each accepted peer that has an address. ``certificates``: None disables mTLS."""
         self._certificates = certificates
         self.identity = identity
         self._address = address

@@ -234,7 +234,7 @@ class Peers:
         return dialer is not None and dialer.send(payload, kind)
 
     def tell_all(self, payload: bytes) -> None:
-        """See ``broadcast.Others``. Raft's messages come first: a peer for which much waits is left out."""
+        """Send a broadcast payload to every peer. Raft has priority, so a peer with a long queue is skipped."""
         for (_, lane), dialer in self._dialers.items():
             if lane is Lane.RAFT and dialer.connected and dialer.queued_bytes < WORDS_BEHIND:
                 dialer.send(payload, Kind.RAFT)

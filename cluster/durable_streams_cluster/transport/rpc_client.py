@@ -1,4 +1,4 @@
-"""Questions to a peer listener, a connection each: before two nodes are of one cluster, to a leader, and how one is."""
+"""One-shot RPCs to a peer listener, each on its own connection: bootstrap, membership changes and status."""
 
 import asyncio
 from functools import partial
@@ -29,8 +29,8 @@ REPORT_S = 2.0
 """How long an answer is waited for; a change waits for the one under way."""
 
 
-class Contacts:
-    """Asks. Whatever goes wrong is a ConnectionError, whose text says what."""
+class PeerRpcClient:
+    """The implementation of ``PeerRpc``. Every failure is raised as a ConnectionError that names the cause."""
 
     def __init__(self, limits: PeerLimits, certificates: Certificates | None = None) -> None:
         """``certificates``: None: nodes speak without encryption."""

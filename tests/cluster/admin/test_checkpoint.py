@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from durable_streams_cluster.admin import checkpoint as module
-from durable_streams_cluster.admin.checkpoint import Copies
+from durable_streams_cluster.admin.checkpoint import CheckpointService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
 from durable_streams_cluster.common.ids import NodeId
@@ -23,11 +23,11 @@ STORED = StoredIdentity(NodeId("n1"), 7, "c-1", begun=True)
 
 
 @asynccontextmanager
-async def node(folder: Path) -> AsyncIterator[tuple[Copies, LocalStreams]]:
+async def node(folder: Path) -> AsyncIterator[tuple[CheckpointService, LocalStreams]]:
     async with streams_in(folder) as (streams, driver):
         IdentityFile(folder).write(STORED)
         await streams.create(create("s", body=b"x" * 100_000))
-        yield Copies(folder, driver._ready_loop._kv, driver, STORED), streams  # type: ignore[arg-type]
+        yield CheckpointService(folder, driver._ready_loop._kv, driver, STORED), streams  # type: ignore[arg-type]
 
 
 class Taker:

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from durable_streams_cluster.admin.service import Operating
+from durable_streams_cluster.admin.service import AdminService
+from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import Said
@@ -19,14 +20,14 @@ OWN = Said(N1.node, 1, "c-1", (N1,), begun=True)
 ADD = ChangeRequest(join=pb.Member(node="n4", address="d:4439", rises=True))
 
 
-class Belonging:
+class Endpoint:
     """n1 of c-1: the answers of the node at d:4439, and of the leader, are given."""
 
-    said = OWN
+    bootstrap_info = OWN
     waits_for = ""
 
     def __init__(self, *answers: Said | ConnectionError, result: "ChangeReply.Result.ValueType") -> None:
-        self.contacts = self
+        self.rpc = self
         self.answers = list(answers)
         self.told: list[Said] = []
         self.wishes: list[tuple[Asked, str]] = []
@@ -46,34 +47,38 @@ class Belonging:
         return self.reply
 
 
-def ask(belonging: Belonging, request: ChangeRequest = ADD) -> ChangeReply:
-    operating = Operating(belonging)
-    operating.attach(object())
+def admin_service(backend: Deferred, endpoint: Endpoint) -> AdminService:
+    return AdminService(backend=backend, peers=endpoint, standalone_reason="", diagnostics={})
+
+
+def ask(endpoint: Endpoint, request: ChangeRequest = ADD) -> ChangeReply:
+    backend = Deferred()
+    backend.resolve(object())
     copy = ChangeRequest()
     copy.CopyFrom(request)
-    return asyncio.run(operating.change(copy))
+    return asyncio.run(admin_service(backend, endpoint).change(copy))
 
 
 def test_a_node_that_waits_is_taken_in_with_its_own_directory_and_told() -> None:
-    belonging = Belonging(Said(N4.node, 4), Said(N4.node, 4), result=ChangeReply.DONE)
-    assert ask(belonging) == belonging.reply
-    assert belonging.wishes == [(Join(N4), "")]
-    assert [said.members for said in belonging.told] == [(), (N1, N4)]
-    assert belonging.told[1].cluster == "c-1"
+    endpoint = Endpoint(Said(N4.node, 4), Said(N4.node, 4), result=ChangeReply.DONE)
+    assert ask(endpoint) == endpoint.reply
+    assert endpoint.wishes == [(Join(N4), "")]
+    assert [said.members for said in endpoint.told] == [(), (N1, N4)]
+    assert endpoint.told[1].cluster == "c-1"
 
 
 def test_one_that_cannot_be_told_is_a_member_nevertheless() -> None:
-    belonging = Belonging(Said(N4.node, 4), ConnectionError("d:4439: gone"), result=ChangeReply.DONE)
-    reply = ask(belonging)
+    endpoint = Endpoint(Said(N4.node, 4), ConnectionError("d:4439: gone"), result=ChangeReply.DONE)
+    reply = ask(endpoint)
     assert reply.result == ChangeReply.DONE
     assert reply.text == "n4 is a member and does not know it yet: d:4439: gone. Next step: ask for the same again"
 
 
 @pytest.mark.parametrize("result", [ChangeReply.REFUSED, ChangeReply.NO_LEADER, ChangeReply.UNKNOWN])
 def test_one_that_is_not_taken_in_is_told_nothing(result: "ChangeReply.Result.ValueType") -> None:
-    belonging = Belonging(Said(N4.node, 4), result=result)
-    assert ask(belonging).result == result
-    assert len(belonging.told) == 1
+    endpoint = Endpoint(Said(N4.node, 4), result=result)
+    assert ask(endpoint).result == result
+    assert len(endpoint.told) == 1
 
 
 @pytest.mark.parametrize(
@@ -86,27 +91,27 @@ def test_one_that_is_not_taken_in_is_told_nothing(result: "ChangeReply.Result.Va
     ],
 )
 def test_who_does_not_wait_is_not_taken_in(answer: Said | ConnectionError, says: str) -> None:
-    belonging = Belonging(answer, result=ChangeReply.DONE)
-    reply = ask(belonging)
+    endpoint = Endpoint(answer, result=ChangeReply.DONE)
+    reply = ask(endpoint)
     assert reply.result == ChangeReply.REFUSED
     assert says in reply.text
-    assert belonging.wishes == []
+    assert endpoint.wishes == []
 
 
 def test_who_was_a_member_already_may_be_asked_for_again() -> None:
-    belonging = Belonging(Said(N4.node, 4, "c-1", begun=True), Said(N4.node, 4, "c-1"), result=ChangeReply.DONE)
-    assert ask(belonging).result == ChangeReply.DONE
+    endpoint = Endpoint(Said(N4.node, 4, "c-1", begun=True), Said(N4.node, 4, "c-1"), result=ChangeReply.DONE)
+    assert ask(endpoint).result == ChangeReply.DONE
 
 
 def test_what_nobody_can_mean() -> None:
     for request in (ChangeRequest(), ChangeRequest(remove=""), ChangeRequest(promote="no name")):
         with pytest.raises(ValueError, match=r"node has no name|does not know what is asked"):
-            ask(Belonging(result=ChangeReply.DONE), request)
+            ask(Endpoint(result=ChangeReply.DONE), request)
 
 
 def test_before_the_node_is_of_a_cluster_there_is_nothing_to_change() -> None:
-    belonging = Belonging(result=ChangeReply.DONE)
-    belonging.waits_for = "waits for n2 to begin the cluster"
-    reply = asyncio.run(Operating(belonging).change(ADD))
+    endpoint = Endpoint(result=ChangeReply.DONE)
+    endpoint.waits_for = "waits for n2 to begin the cluster"
+    reply = asyncio.run(admin_service(Deferred(), endpoint).change(ADD))
     assert reply.result == ChangeReply.NO_LEADER
     assert reply.text == "this node is of no cluster yet: waits for n2 to begin the cluster"

@@ -5,7 +5,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.admin.status import CATCH_UP_S, Reports, Standing
+from durable_streams_cluster.admin.status import CATCH_UP_S, ReadinessStatus, StatusReporter
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.raft import Member, Membership
@@ -19,7 +19,7 @@ from tests.support.virtual_time_node import SimulatedClock, append, create, new_
 
 MEMBERS = tuple(Member(NodeId(f"n{number}"), number, f"h{number}:4439", voter=number < 4) for number in range(1, 5))
 STORED = StoredIdentity(NodeId("n1"), 1, "c-1", MEMBERS, begun=True)
-FINE = Standing((), draining=False)
+FINE = ReadinessStatus((), draining=False)
 
 
 class Others:
@@ -36,14 +36,14 @@ class Others:
         return self.reports[address]
 
 
-def one_of_four(others: Others) -> Reports:
+def one_of_four(others: Others) -> StatusReporter:
     """n1, which has never heard from the others."""
     clock = SimulatedClock()
     kv = MemoryKv()
     identity = ReplicaIdentity(node=NodeId("n1"), initial_membership=Membership(MEMBERS), run_id=1)
     replica = Replica(identity, kv, Now(clock.steady_ms(), 0), random=Random(1).randrange)
     driver = new_driver(replica, kv, clock)
-    return Reports(STORED, driver, lambda: FINE, others)
+    return StatusReporter(stored=STORED, driver=driver, readiness=lambda: FINE, rpc=others)
 
 
 def report(name: str, term: int, **more: object) -> ReportReply:
@@ -63,7 +63,7 @@ def test_who_keeps_how_much() -> None:
         for path, owner in (("a", "x"), ("b", "x"), ("c", "y"), ("d", None)):
             await world.streams.create(replace(create(path), owner=owner))
         await world.streams.append(append("b", b"1234"))
-        reports = Reports(STORED, world.driver, lambda: FINE, None)
+        reports = StatusReporter(stored=STORED, driver=world.driver, readiness=lambda: FINE, rpc=None)
         found = [(each.owner, each.streams, each.stored_bytes) for each in reports.usage("").owners]
         assert found == [("x", 2, 4), ("y", 1, 0)]
         assert [each.owner for each in reports.usage("x").owners] == ["y"]
@@ -76,8 +76,10 @@ def test_a_node_alone_says_how_it_is() -> None:
         world = await started()
         await world.streams.create(create("a"))
         stored = StoredIdentity(NodeId("n1"), 7, "c-1", begun=True)
-        standing = Standing(["disk: almost full"], draining=True)
-        reply = await Reports(stored, world.driver, lambda: standing, None).gather(members_only=False)
+        standing = ReadinessStatus(["disk: almost full"], draining=True)
+        reply = await StatusReporter(stored=stored, driver=world.driver, readiness=lambda: standing, rpc=None).gather(
+            members_only=False
+        )
         assert (reply.cluster, reply.leader, reply.term, reply.current) == ("c-1", "n1", 1, True)
         (row,) = reply.members
         assert row.reachable

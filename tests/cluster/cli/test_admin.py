@@ -10,7 +10,7 @@ import pytest
 
 from durable_streams_client.cli import main as command
 from durable_streams_cluster.common.limits import PeerLimits
-from durable_streams_cluster.transport.rpc_client import Contacts
+from durable_streams_cluster.transport.rpc_client import PeerRpcClient
 from tests.support.cluster_process import running_cluster
 from tests.support.server_process import LOOPBACK, Server, running_server
 
@@ -58,7 +58,7 @@ def test_members_are_seen_go_come_and_lead(tmp_path: Path) -> None:
 
 
 def report_is_for_the_same_cluster_only(peer: str, cluster: str) -> None:
-    contacts = Contacts(PeerLimits())
+    contacts = PeerRpcClient(PeerLimits())
     assert asyncio.run(contacts.report(peer, cluster)).node == "n1"
     with pytest.raises(ConnectionError, match=f"this is a node of cluster {cluster}"):
         asyncio.run(contacts.report(peer, "c-2"))

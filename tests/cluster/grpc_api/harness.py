@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import pytest
 
-from durable_streams_cluster.admin.service import Operating
+from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.common.deferred import Deferred
@@ -19,13 +19,13 @@ from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.runner import ERROR
 from durable_streams_cluster.grpc_api.server import GrpcServer
-from durable_streams_cluster.membership.topology import Whereabouts
+from durable_streams_cluster.membership.topology import TopologyPublisher
 from durable_streams_cluster.net.tls import Certificates
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.otel import Traces
-from durable_streams_cluster.transport.broadcast import Spreading
+from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
 from tests.support.virtual_time_node import World, started, subscribing
@@ -42,13 +42,15 @@ def handlers_for(world: World, traces: Traces | None = None) -> StreamsHandlers:
     backend = Deferred[StreamsBackend]()
     handlers = StreamsHandlers(
         backend=backend,
-        broadcaster=Spreading(),
+        broadcaster=Broadcaster(None),
         budget=world.app.budget,
         limits=world.limits,
         metrics=world.metrics,
         traces=traces,
     )
-    topology = Whereabouts(stored, "10.0.0.1:1", world.driver, lambda: others)
+    topology = TopologyPublisher(
+        stored=stored, client_address="10.0.0.1:1", driver=world.driver, peer_client_addresses=lambda: others
+    )
     backend.resolve(
         StreamsBackend(
             streams=world.streams,
@@ -63,12 +65,16 @@ def handlers_for(world: World, traces: Traces | None = None) -> StreamsHandlers:
 def unjoined_handlers() -> StreamsHandlers:
     return StreamsHandlers(
         backend=Deferred(),
-        broadcaster=Spreading(),
+        broadcaster=Broadcaster(None),
         budget=ResponseBudget(Limits()),
         limits=Limits(),
         metrics=Metrics(),
         traces=None,
     )
+
+
+def unjoined_admin() -> AdminService:
+    return AdminService(backend=Deferred(), peers=None, standalone_reason="--in-memory", diagnostics={})
 
 
 def grpc_server(address: Address = ANY_PORT, **overrides: Any) -> GrpcServer:
@@ -77,7 +83,7 @@ def grpc_server(address: Address = ANY_PORT, **overrides: Any) -> GrpcServer:
         "authenticator": None,
         "certificates": None,
         "streams": unjoined_handlers(),
-        "admin": Operating(None),
+        "admin": unjoined_admin(),
         "feature_services": (),
         "feature_handlers": Deferred(),
         "is_ready": lambda: True,

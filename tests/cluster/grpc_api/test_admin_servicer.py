@@ -6,14 +6,13 @@ import socket
 import grpc
 import pytest
 
-from durable_streams_cluster.admin.service import Operating
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.common.limits import GrpcLimits
 from durable_streams_cluster.config.schema import Address
 from durable_streams_proto.v1.admin_pb2 import StatusReply, StatusRequest
 from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
 from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest
-from tests.cluster.grpc_api.harness import grpc_server
+from tests.cluster.grpc_api.harness import grpc_server, unjoined_admin
 from tests.cluster.transport.harness import run
 
 
@@ -78,7 +77,7 @@ def test_an_address_in_use_is_a_matter_of_configuration() -> None:
 
 def test_a_node_that_stays_alone_changes_nothing() -> None:
     async def play() -> None:
-        operating = Operating(None)
+        operating = unjoined_admin()
         reply = await operating.change(ChangeRequest(remove="n1"))
         assert (reply.result, "--in-memory" in reply.text) == (ChangeReply.REFUSED, True)
         with pytest.raises(Unavailable, match="this node is of no cluster yet: it starts"):

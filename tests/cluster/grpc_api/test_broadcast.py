@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator
 
 from durable_streams_client.transport.grpc.transport import GrpcTransport, Said
 from durable_streams_cluster.grpc_api import broadcast
-from durable_streams_cluster.transport.broadcast import Spreading
+from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.auth.factories import looped
 from tests.cluster.grpc_api.harness import served
@@ -33,20 +33,20 @@ class Gateway:
 async def test_gateways_hear_each_other_and_the_node() -> None:
     async with served() as node:
         here: asyncio.Queue[tuple[str, bytes]] = asyncio.Queue()
-        node.calls._broadcaster.join(here, lambda where, words: here.put_nowait((where, words)))
+        node.calls._broadcaster.subscribe(here, lambda where, words: here.put_nowait((where, words)))
         one, other = Gateway(node.target), Gateway(node.target)
         first, second = asyncio.ensure_future(anext(one.heard)), asyncio.ensure_future(anext(other.heard))
         one.said.put_nowait([("a", b"one"), ("b", b"two")])
         assert [await here.get(), await here.get()] == [("a", b"one"), ("b", b"two")]
         while not second.done():  # It may have called after that was said.
-            node.calls._broadcaster.say(here, "c", b"three")
+            node.calls._broadcaster.publish(here, "c", b"three")
             await asyncio.wait([second], timeout=0.05)
         assert second.result()[-1] == ("c", b"three")
         assert ("c", b"three") in await first
         assert here.empty(), "nobody hears himself"
         node.calls.drain()
         assert all([each == [("c", b"three")] async for each in one.heard]), "it ends"
-        assert set(node.calls._broadcaster._joined) == {here}
+        assert set(node.calls._broadcaster._subscribers) == {here}
         one.said.put_nowait([("a", b"four")])
         await settle()
         assert one.said.qsize() == 1, "nobody takes it for a call that has ended"
@@ -56,7 +56,7 @@ async def test_gateways_hear_each_other_and_the_node() -> None:
 
 @looped
 async def test_who_takes_nothing_loses_what_is_oldest() -> None:
-    spreading, written, takes = Spreading(), list[pb.Said](), asyncio.Event()
+    spreading, written, takes = Broadcaster(None), list[pb.Said](), asyncio.Event()
     call = broadcast.Sharing(spreading)
 
     async def write(said: pb.Said) -> None:
@@ -72,4 +72,4 @@ async def test_who_takes_nothing_loses_what_is_oldest() -> None:
     assert written[-1].words[0].words == b"%d" % (3 * broadcast.MOST_WAITING - 1)
     call.end()
     await running
-    assert spreading._joined == {}
+    assert spreading._subscribers == {}

@@ -336,7 +336,7 @@ def test_clients_are_told_which_nodes_there_are_and_who_leads_until_the_node_goe
             # Of what has not changed nothing is told; of what has, at once.
             for watch in it.world.driver._ready_loop._listeners:
                 watch(LeaderChanged(None, Term(9)))
-            it.calls._joined.topology._own = "10.0.0.1:2"
+            it.calls._joined.topology._client_address = "10.0.0.1:2"
             for watch in it.world.driver._ready_loop._listeners:
                 watch(LeaderChanged(None, Term(9)))
             assert [each.target for each in (await call.read()).nodes] == ["10.0.0.1:2"]

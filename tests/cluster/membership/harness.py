@@ -6,9 +6,11 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
 
+from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.membership.manager import Belonging
+from durable_streams_cluster.membership.endpoint import PeerEndpoint
+from durable_streams_cluster.membership.manager import MembershipManager
 from durable_streams_cluster.raft import (
     FEATURE_LEVEL,
     Begun,
@@ -125,18 +127,26 @@ class Place:
         self.driver.core.membership = stored.first_membership
         self.contacts = Contacts()
         self.kept: list[StoredIdentity] = []
-        self.node = Belonging(stored, "127.0.0.1", self._keep, self.contacts, _listening)
+        self.manager = Deferred[MembershipManager]()
+        self.node = PeerEndpoint(
+            stored=stored,
+            advertise_host="127.0.0.1",
+            persist=self._keep,
+            rpc=self.contacts,
+            create_transport=_listening,
+            manager=self.manager,
+        )
 
     async def _keep(self, stored: StoredIdentity) -> None:
         self.kept.append(stored)
 
     @property
     def own(self) -> str:
-        return f"127.0.0.1:{self.node.peers.port}"
+        return f"127.0.0.1:{self.node.transport.port}"
 
     @property
     def dialed(self) -> dict[str, str]:
-        return {node: str(address) for node, address in self.node.peers.addresses.items()}
+        return {node: str(address) for node, address in self.node.transport.addresses.items()}
 
     async def change(self, wish: Asked, cluster: str = "c-1", *, handed_on: bool = False) -> ChangeReply:
         return await self.node.change(wish, cluster, handed_on=handed_on)
@@ -146,9 +156,20 @@ class Place:
 async def place(leader: NodeId | None, stored: StoredIdentity = STORED, **initial: str) -> AsyncIterator[Place]:
     made = Place(leader, stored)
     try:
-        await made.node.start()
-        await made.node.be_born({NodeId(node): address for node, address in initial.items()}, ())
-        made.node.attach(made.driver, ReportReply)  # type: ignore[arg-type]
+        await made.node.transport.start()
+        joined = await made.node.bootstrap_or_join({NodeId(node): address for node, address in initial.items()}, ())
+        manager = MembershipManager(
+            joined=joined,
+            driver=made.driver,
+            transport=made.node.transport,
+            rpc=made.contacts,
+            persist=made.node.persist,
+            client_address="",
+            on_payload=lambda *_: None,
+            local_status=ReportReply,
+        )
+        made.manager.resolve(manager)
+        manager.start()
         yield made
     finally:
         await made.node.stop()

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.membership.join import Birth
+from durable_streams_cluster.membership.join import ClusterJoiner
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.storage.identity import StoredIdentity
@@ -27,11 +27,11 @@ class Nobody:
         raise ConnectionError(f"{address}: no route")
 
 
-def waiting(kept: list[StoredIdentity]) -> Birth:
+def waiting(kept: list[StoredIdentity]) -> ClusterJoiner:
     async def keep(stored: StoredIdentity) -> None:
         kept.append(stored)
 
-    return Birth(StoredIdentity(NodeId("n4"), 4), "d:4439", keep, Nobody())
+    return ClusterJoiner(stored=StoredIdentity(NodeId("n4"), 4), persist=keep, rpc=Nobody())
 
 
 def said(*members: Member, cluster: str = "c-1") -> Said:
@@ -42,14 +42,14 @@ def test_it_is_a_member_once_it_is_told_so() -> None:
     async def play() -> None:
         kept: list[StoredIdentity] = []
         birth = waiting(kept)
-        joining = asyncio.create_task(birth.run({}, ["a:4439"]))
+        joining = asyncio.create_task(birth.run("d:4439", {}, ["a:4439"]))
         await settle()
         assert birth.waits_for == "cannot join by a:4439: no route"
         told = said_from_wire(said_to_wire(said(N1, N4)))
         assert birth.introduced(told) == Said(NodeId("n4"), 4), "it is not one before that is on its disk"
         await asyncio.wait_for(joining, 60)
         assert kept == [StoredIdentity(NodeId("n4"), 4, "c-1", begun=True, others=((N1.node, N1.address),))]
-        assert birth.members == {"n1": "a:4439", "n4": "d:4439"}
+        assert birth._members == {"n1": "a:4439", "n4": "d:4439"}
 
     simulate(play)
 
@@ -69,7 +69,7 @@ def test_nothing_else_makes_it_one(told: Said) -> None:
     async def play() -> None:
         kept: list[StoredIdentity] = []
         birth = waiting(kept)
-        joining = asyncio.create_task(birth.run({}, ["a:4439"]))
+        joining = asyncio.create_task(birth.run("d:4439", {}, ["a:4439"]))
         await settle()
         birth.introduced(told)
         await asyncio.sleep(5)

@@ -7,7 +7,7 @@ import pytest
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address, parse_address
-from durable_streams_cluster.membership.discovery import seek
+from durable_streams_cluster.membership.discovery import rediscover_members
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.transport.handshake import Identity
 from durable_streams_cluster.transport.rpc_codec import Asked
@@ -55,7 +55,14 @@ class Contacts:
 def look(told: list[str], contacts: Contacts, peers: Peers) -> asyncio.Task[None]:
     objection = {22: "n2 was wiped"}
     return asyncio.create_task(
-        seek(told, OWN, contacts, peers, lambda who: objection.get(who.incarnation), peers.minded.append)  # type: ignore[arg-type]
+        rediscover_members(
+            told,
+            own=OWN,
+            rpc=contacts,
+            transport=peers,
+            accept=lambda who: objection.get(who.incarnation),
+            on_conflict=peers.minded.append,
+        )
     )
 
 

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.membership.join import AGAIN_S, MAX_SAID, Birth
+from durable_streams_cluster.membership.join import MAX_LOGGED, RETRY_S, ClusterJoiner
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import Said, cluster_of
 from durable_streams_cluster.replica.conf_change import Join
@@ -87,9 +87,9 @@ class Node:
         """At this write the process is killed before anything is stored."""
 
     def start(self) -> "Node":
-        self.birth = Birth(self.disk, self.address, self._keep, self.net)
+        self.birth = ClusterJoiner(stored=self.disk, persist=self._keep, rpc=self.net)
         self.net.nodes[self.address] = self
-        self.running = asyncio.create_task(self.birth.run(self.initial, self.join))
+        self.running = asyncio.create_task(self.birth.run(self.address, self.initial, self.join))
         return self
 
     async def _keep(self, stored: StoredIdentity) -> None:
@@ -149,7 +149,7 @@ def test_a_node_that_was_told_of_nobody_begins_alone() -> None:
             await node.start().running
             record = (Member(N1, 7, "host:1"),)
             assert node.writes == [StoredIdentity(N1, 7, cluster_of(record), record, begun=True)]
-            assert node.birth.members == {}
+            assert node.birth._members == {}
             assert node.birth.introduced(Said(N2, 2)).begun
 
     simulate(play)
@@ -164,7 +164,7 @@ def test_three_begin_together() -> None:
             of_node = node.disk
             assert (of_node.record, of_node.cluster, of_node.begun) == (record, cluster_of(record), True)
             assert [each.begun for each in node.writes] == [False, True]
-            assert node.birth.members == INITIAL
+            assert node.birth._members == INITIAL
             assert node.birth.waits_for == ""
 
     simulate(play)
@@ -177,7 +177,7 @@ def test_one_that_is_late_is_waited_for_by_name() -> None:
         async with of(one, two, three_):
             one.start(), two.start()
             await asyncio.sleep(120)
-            assert len(net.said) < 120 / AGAIN_S * 8, "they do not ask without a pause, either"
+            assert len(net.said) < 120 / RETRY_S * 8, "they do not ask without a pause, either"
             assert one.birth.waits_for == two.birth.waits_for == "waits for n3 to begin the cluster"
             assert not one.writes + two.writes
             await born(one, two, three_.start())
@@ -241,7 +241,7 @@ def test_one_that_was_wiped_asks_to_join_what_has_begun() -> None:
             assert wish == Join(Member(N3, 30, "host:3", voter=False, rises=True))
             assert named == cluster, "and by no other cluster that may be at that address now"
             assert address == "host:1"
-            assert wiped.birth.members == INITIAL
+            assert wiped.birth._members == INITIAL
 
     simulate(play)
 
@@ -254,17 +254,17 @@ def test_one_that_joins_asks_each_until_it_is_taken() -> None:
         joining = Node(net, N4, 4, {}, ["host:9", "host:1"], "host:4")
         async with of(leader, joining):
             joining.start()
-            await asyncio.sleep(10 * AGAIN_S)
+            await asyncio.sleep(10 * RETRY_S)
             assert joining.birth.waits_for == "cannot join by host:1: no leader"
             assert not joining.writes
             net.leads = lambda address, wish: ChangeReply(result=ChangeReply.REFUSED, text="this directory was removed")
-            await asyncio.sleep(10 * AGAIN_S)
+            await asyncio.sleep(10 * RETRY_S)
             assert joining.birth.waits_for == "cannot join by host:1: this directory was removed"
             assert not joining.birth.introduced(Said(N2, 2)).begun
             net.leads = led_by(leader)
             await born(joining)
             assert joining.writes == [StoredIdentity(N4, 4, leader.disk.cluster, begun=True, others=((N1, "host:1"),))]
-            assert joining.birth.members == {N1: "host:1", N4: "host:4"}
+            assert joining.birth._members == {N1: "host:1", N4: "host:4"}
 
     simulate(play)
 
@@ -276,13 +276,13 @@ def test_one_that_may_join_one_cluster_only_is_taken_by_no_other() -> None:
         net = Net()
         joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
         async with of(joining):
-            joining.birth = Birth(joining.disk, joining.address, joining._keep, net)
+            joining.birth = ClusterJoiner(stored=joining.disk, persist=joining._keep, rpc=net)
             net.nodes[joining.address] = joining
-            joining.running = asyncio.create_task(joining.birth.run({}, joining.join, "c-own"))
+            joining.running = asyncio.create_task(joining.birth.run(joining.address, {}, joining.join, "c-own"))
             await asyncio.sleep(1)
             for cluster, there in (("c-other", False), ("c-own", True)):
                 joining.birth.introduced(Said(N1, 1, cluster, begun=True, members=(Member(N4, 4, "host:4"),)))
-                await asyncio.sleep(5 * AGAIN_S)
+                await asyncio.sleep(5 * RETRY_S)
                 assert joining.running.done() is there
             assert joining.disk.cluster == "c-own"
 
@@ -379,7 +379,7 @@ def test_what_is_begun_asks_nobody_again() -> None:
         await one.restart()
         await born(one)
         assert len(one.writes) == 2
-        assert one.birth.members == INITIAL
+        assert one.birth._members == INITIAL
 
     simulate(play)
 
@@ -432,8 +432,8 @@ def test_troubles_that_take_turns_are_each_said_once(caplog: pytest.LogCaptureFi
 def test_what_is_remembered_of_troubles_is_bounded() -> None:
     async def play() -> None:
         birth = Node(Net(), N1, 1).start().birth
-        for number in range(10 * MAX_SAID):
-            birth._say(f"trouble {number}")
-            assert len(birth._said) <= MAX_SAID
+        for number in range(10 * MAX_LOGGED):
+            birth._note_obstacle(f"trouble {number}")
+            assert len(birth._logged) <= MAX_LOGGED
 
     simulate(play)

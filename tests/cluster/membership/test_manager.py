@@ -44,7 +44,7 @@ def test_whom_it_speaks_with(who: Identity, objection: str | None) -> None:
         async with place(N2) as made:
             made.driver.know(*THREE, removed=(7, 8))
             made.driver.apply()
-            refusal = made.node._objection(who)
+            refusal = made.node._check_peer(who)
             assert (None if refusal is None else str(refusal)) == objection
 
     run(play())
@@ -57,9 +57,9 @@ def test_who_was_removed_is_heard_until_that_cannot_be_taken_back() -> None:
         async with place(N2) as made:
             three = Identity("c-1", N3, 3)
             made.driver.know(*THREE[:2], removed=(3,))
-            assert made.node._objection(three) is None
+            assert made.node._check_peer(three) is None
             made.driver.apply()
-            refusal = made.node._objection(three)
+            refusal = made.node._check_peer(three)
             assert str(refusal) == "removed: n3 was removed from the cluster, with its data directory"
 
     run(play())
@@ -69,7 +69,7 @@ def test_a_member_of_which_no_directory_is_known_may_have_any() -> None:
     async def play() -> None:
         async with place(N2) as made:
             made.driver.know(Member(N2, 0, "127.0.0.1:2"))
-            assert made.node._objection(Identity("c-1", N2, 77)) is None
+            assert made.node._check_peer(Identity("c-1", N2, 77)) is None
 
     run(play())
 
@@ -113,13 +113,13 @@ def test_what_a_leader_says_when_it_is_not_done(result: Result, kind: int, says:
 
 
 def test_an_asker_that_leaves_or_is_told_to_ask_again_disturbs_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "CHANGE_S", 0.01)
+    monkeypatch.setattr(module, "CHANGE_TIMEOUT_S", 0.01)
 
     async def play() -> None:
         async with place(N1) as made:
             reply = await made.change(Promote(N3))
             assert (reply.result, "may yet happen" in reply.text) == (ChangeReply.UNKNOWN, True)
-            monkeypatch.setattr(module, "CHANGE_S", 60)
+            monkeypatch.setattr(module, "CHANGE_TIMEOUT_S", 60)
             asked = asyncio.create_task(made.change(Promote(N2)))
             await until(lambda: Promote(N2) in made.driver.wishes)
             asked.cancel()
@@ -185,9 +185,9 @@ def test_a_node_of_no_cluster_says_so_and_who_it_is() -> None:
         made = Place(None, StoredIdentity(N1, 1))
         assert made.node.introduced(Said(N2, 2)) == Said(N1, 1), "also before it knows its own address"
         assert (await made.change(Remove(N3))).result == ChangeReply.NO_LEADER
-        await made.node.start()
+        await made.node.transport.start()
         try:
-            waiting = asyncio.create_task(made.node.be_born(dict.fromkeys((N1, N2), "127.0.0.1:1"), ()))
+            waiting = asyncio.create_task(made.node.bootstrap_or_join(dict.fromkeys((N1, N2), "127.0.0.1:1"), ()))
             await until(lambda: made.node.waits_for == "waits for n2 to begin the cluster")
             reply = await made.change(Remove(N3))
             assert reply.result == ChangeReply.NO_LEADER
@@ -206,9 +206,9 @@ def test_who_waits_to_join_does_not_pass_on_what_it_was_told() -> None:
     async def play() -> None:
         made = Place(None, StoredIdentity(N1, 1))
         made.contacts.answer = ChangeReply(result=ChangeReply.NO_LEADER, text="words of another")
-        await made.node.start()
+        await made.node.transport.start()
         try:
-            waiting = asyncio.create_task(made.node.be_born({}, ["127.0.0.1:1"]))
+            waiting = asyncio.create_task(made.node.bootstrap_or_join({}, ["127.0.0.1:1"]))
             await until(lambda: "words of another" in made.node.waits_for)
             assert "words of another" not in (await made.change(Join(Member(N2, 2, "127.0.0.1:1")))).text
             waiting.cancel()
@@ -280,7 +280,7 @@ def test_it_dials_whom_it_was_told_of_when_it_joined() -> None:
 def test_only_a_leader_lets_the_membership_say_that_a_member_moved() -> None:
     async def play() -> None:
         async with place(N2) as made:
-            made.node.peers.found(moved(N3, 3, "127.0.0.1:33"))
+            made.node.transport.found(moved(N3, 3, "127.0.0.1:33"))
             assert made.dialed["n3"] == "127.0.0.1:33"
             assert not made.driver.wishes
             # Later it is this node that leads. And it moved, too.
@@ -289,9 +289,9 @@ def test_only_a_leader_lets_the_membership_say_that_a_member_moved() -> None:
             assert sorted(made.driver.wishes, key=str) == [Readdress(N1, made.own), Readdress(N3, "127.0.0.1:33")]
             made.driver.wishes.clear()
             made.driver.know(Member(N1, 1, made.own), THREE[1], Member(N3, 3, "127.0.0.1:33"))
-            made.node.peers.found(moved(N2, 2, "127.0.0.1:22"))
+            made.node.transport.found(moved(N2, 2, "127.0.0.1:22"))
             assert made.driver.wishes == [Readdress(N2, "127.0.0.1:22")]
-            made.node.peers.found(moved(N9, 9, "127.0.0.1:9"))
+            made.node.transport.found(moved(N9, 9, "127.0.0.1:9"))
             assert N9 not in [wish.node for wish in made.driver.wishes if isinstance(wish, Readdress)], "no member"
 
     run(play())
@@ -300,7 +300,7 @@ def test_only_a_leader_lets_the_membership_say_that_a_member_moved() -> None:
 def test_a_change_of_something_else_does_not_send_it_back_to_where_a_member_was() -> None:
     async def play() -> None:
         async with place(N2) as made:
-            made.node.peers.found(moved(N2, 2, "127.0.0.1:22"))
+            made.node.transport.found(moved(N2, 2, "127.0.0.1:22"))
             made.driver.know(*THREE[:2])
             assert made.dialed == {"n2": "127.0.0.1:22"}
             made.driver.know(THREE[0], Member(N2, 2, "127.0.0.1:222"))
@@ -316,7 +316,7 @@ def test_a_member_whose_address_is_not_on_record_is_not_forgotten() -> None:
         nowhere = Member(N2, 2)
         async with place(N2, StoredIdentity(N1, 1, "c-1", (THREE[0], nowhere), begun=True)) as made:
             made.driver.know(THREE[0], nowhere)
-            made.node.peers.found(moved(N2, 2, "127.0.0.1:2"))
+            made.node.transport.found(moved(N2, 2, "127.0.0.1:2"))
             made.driver.know(THREE[0], nowhere, THREE[2])
             assert made.dialed == {"n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
 
@@ -336,7 +336,7 @@ def test_a_leader_without_an_address_on_record_says_where_it_is() -> None:
 def test_a_stranger_of_the_cluster_is_dialed_until_it_is_known_not_to_belong() -> None:
     async def play() -> None:
         async with place(N2) as made:
-            made.node.peers.found(moved(N9, 9, "127.0.0.1:9"))
+            made.node.transport.found(moved(N9, 9, "127.0.0.1:9"))
             assert made.dialed["n9"] == "127.0.0.1:9"
             made.driver.know(*THREE, removed=(9,))
             assert "n9" not in made.dialed
@@ -350,7 +350,7 @@ def test_after_the_end_nothing_is_begun() -> None:
             pass
         before = asyncio.all_tasks()
         made.driver.know(*THREE, Member(N9, 9, "127.0.0.1:9"))
-        made.node.peers.found(moved(N9, 9, "127.0.0.1:99"))
+        made.node.transport.found(moved(N9, 9, "127.0.0.1:99"))
         assert asyncio.all_tasks() == before
 
     run(play())
@@ -384,7 +384,7 @@ def test_one_that_joined_forgets_nobody_before_the_log_tells_it_who_belongs() ->
         assert here.kept == []
         # Nor when it hears of one of them before that: it would dial nobody else after the next start.
         async with place(None, joined) as here:
-            here.node.peers.found(moved(N3, 3, "127.0.0.1:33"))
+            here.node.transport.found(moved(N3, 3, "127.0.0.1:33"))
         assert [dict(each.others) for each in here.kept] == [{"n2": "127.0.0.1:2", "n3": "127.0.0.1:33"}]
 
     run(play())

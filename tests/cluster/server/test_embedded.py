@@ -272,12 +272,12 @@ def test_a_start_that_fails_leaves_the_directory_free(tmp_path: Path) -> None:
 @asynccontextmanager
 async def failing(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[EmbeddedNode, Any]]:
     """A node in whose store a sync hangs, and what ends it with a failure."""
-    monkeypatch.setattr(embedded, "GRACE_S", 0.0)
+    monkeypatch.setattr(embedded, "FAILURE_GRACE_S", 0.0)
     node = EmbeddedNode(None)
     async with node:
         await ask(node, PUT)
         assert node._run is not None
-        driver = node._run._serving.driver
+        driver = node._run._services.value.driver
         driver._disk.sync = lambda *_, **__: None  # type: ignore[method-assign]
         yield node, lambda: driver.fail(StorageError("the disk is gone"))
 
@@ -332,7 +332,7 @@ def test_a_disk_that_does_not_answer_at_the_end_is_told() -> None:
         node = EmbeddedNode(None)
         await node.__aenter__()
         assert node._run is not None
-        driver = node._run._serving.driver
+        driver = node._run._services.value.driver
         close, driver.close = driver.close, lambda: False  # type: ignore[method-assign]
         with pytest.raises(DiskHangs):
             await node.__aexit__(None, None, None)
@@ -385,8 +385,7 @@ def test_a_listener_for_the_sdk_if_that_is_asked_for() -> None:
                     "this node is part of another program, and stays alone",
                 )
                 assert node._run is not None
-                assert node._run._clients is not None
-                looking = node._run._clients._health_task
+                looking = node._run._grpc._health_task
                 assert looking is not None
                 looking.cancel()  # It is told at once, and not by the next look.
                 node.drain()

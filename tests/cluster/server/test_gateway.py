@@ -85,7 +85,11 @@ async def served(*, reaches: bool = True, limits: Limits | None = None) -> Async
     node = listening(world)
     node.reaches = reaches
     open_to_all = Security(None, None, clock=SystemClock())
-    one = Served(Gateway(config(limits), open_to_all, transport_to(node), SystemClock()), node, world)
+    one = Served(
+        Gateway(config=config(limits), security=open_to_all, transport=transport_to(node), clock=SystemClock()),
+        node,
+        world,
+    )
     await one.listens()
     try:
         if reaches:

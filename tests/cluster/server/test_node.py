@@ -15,11 +15,10 @@ from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.node import Addresses, Config
 from durable_streams_cluster.server import open_store
-from durable_streams_cluster.server.node import Node, _on_disk, run_node
+from durable_streams_cluster.server.node import Node, open_node, run_node
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.storage import quarantine
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
-from durable_streams_cluster.storage.memory import MemoryKv
 from tests.cluster.server.test_open_store import N1, N2, THREE, members
 from tests.cluster.transport.harness import run
 
@@ -48,10 +47,10 @@ def test_it_is_marked_also_if_it_cannot_be_repaired_yet(tmp_path: Path) -> None:
     assert open_store.note_damage(told(tmp_path), damage) is not None
     for _ in range(2):
         with pytest.raises(StorageError, match=r"holds damaged-1 and damaged-2 .*Next step: .*remove these folders"):
-            asyncio.run(_on_disk(told(tmp_path), OPEN))
+            asyncio.run(open_node(told(tmp_path), OPEN))
     (tmp_path / "damaged-1").rmdir()
-    node = asyncio.run(_on_disk(told(tmp_path), OPEN))
-    assert "forgotten what it promised" in node._belongs()[1]
+    node = asyncio.run(open_node(told(tmp_path), OPEN))
+    assert "forgotten what it promised" in node._check_cluster()[1]
 
 
 def test_an_image_from_before_there_were_others_is_marked_once_it_has_met_them(tmp_path: Path) -> None:
@@ -61,9 +60,9 @@ def test_an_image_from_before_there_were_others_is_marked_once_it_has_met_them(t
     assert open_store.note_damage(told(tmp_path), damage, others=True) is not None
     for settings in ({}, {"initial-cluster": "n1=host:1"}):
         with pytest.raises(CorruptData, match=r"Next step: start this node with --join .*forgotten what it promised"):
-            asyncio.run(_on_disk(told(tmp_path, **settings), OPEN))
+            asyncio.run(open_node(told(tmp_path, **settings), OPEN))
     for settings in ({"join": "host:2"}, {"initial-cluster": THREE}):
-        assert asyncio.run(_on_disk(told(tmp_path, **settings), OPEN))._former is not None
+        assert isinstance(asyncio.run(open_node(told(tmp_path, **settings), OPEN))._store, open_store.CorruptStore)
     with pytest.raises(CorruptData, match=r"^it has forgotten what it promised$"):
         quarantine.check(tmp_path)
 
@@ -78,11 +77,11 @@ def test_damage_that_is_met_while_it_runs_is_told_with_the_one_step_that_fits(
 
     async def meets_damage(node: Node, on_ready: Callable[[Addresses], None]) -> None:
         await start(node, on_ready)
-        assert node._serving is not None
-        node._serving.driver.fail(CorruptData("9.sst is damaged. Next step: put back a copy"))
+        assert node._services.value is not None
+        node._services.value.driver.fail(CorruptData("9.sst is damaged. Next step: put back a copy"))
 
     monkeypatch.setattr(Node, "start", meets_damage)
-    monkeypatch.setattr(Node, "knows_others", others)
+    monkeypatch.setattr(Node, "has_peers", others)
     config = told(tmp_path, **dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0"))
     with pytest.raises(CorruptData, match=rf"^9\.sst is damaged\. Next step: {step}") as raised:
         run(run_node(config, asyncio.Event(), lambda _: None))
@@ -100,27 +99,27 @@ def test_its_health_is_that_of_readyz_and_bad_from_the_moment_on_that_it_drains(
     async def main() -> None:
         listeners = dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0")
         config = Config.load({"in-memory": "true", **listeners}, {}, None)
-        node = Node(config, OPEN, open_store.volatile(config), None, MemoryKv())
-        node._clients._sleep = lambda _: asyncio.Event().wait()  # No look helps it.
+        node = await open_node(config, OPEN)
+        node._grpc._sleep = lambda _: asyncio.Event().wait()  # No look helps it.
         ready: asyncio.Future[Addresses] = asyncio.get_running_loop().create_future()
         await node.start(ready.set_result)
         async with grpc.aio.insecure_channel(str((await ready).grpc)) as channel:
             stub: Any = HealthStub(channel)
             assert (await stub.Check(HealthCheckRequest())).status == HealthCheckResponse.SERVING
-            node._ready["disk"] = lambda: (False, "almost full")
+            node._readiness.checks["disk"] = lambda: (False, "almost full")
             assert (await stub.Check(HealthCheckRequest())).status == HealthCheckResponse.NOT_SERVING
-            del node._ready["disk"]
+            del node._readiness.checks["disk"]
             watch = stub.Watch(HealthCheckRequest())
             assert (await watch.read()).status == HealthCheckResponse.SERVING
-            assert node._serving is not None
-            drain, told = node._serving.drain, []
+            assert node._services.value is not None
+            drain, told = node._services.value.drain, []
 
             async def draining() -> None:
                 told.append((await watch.read()).status)
                 await drain()
 
-            node._serving.drain = draining  # type: ignore[method-assign]
-            assert await node.stop()
+            node._services.value.drain = draining  # type: ignore[method-assign]
+            await node.stop()
             assert told == [HealthCheckResponse.NOT_SERVING]
             assert await watch.read() is grpc.aio.EOF
 

@@ -1,10 +1,11 @@
 """What a node serves once it is of a cluster, before and without a leader."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from unittest.mock import AsyncMock
+from typing import Any
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import httpx
 import pytest
@@ -15,16 +16,18 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver import driver as driver_module
 from durable_streams_cluster.http_server.server import HttpServer
+from durable_streams_cluster.membership.join import JoinResult
 from durable_streams_cluster.raft import Member, Room
 from durable_streams_cluster.raft.messages import Heartbeat
 from durable_streams_cluster.replica.messages import Addressed, Forward
-from durable_streams_cluster.server.services import LEAST_S, Serving
+from durable_streams_cluster.server.readiness import Readiness
+from durable_streams_cluster.server.services import MIN_DRAIN_STEP_S, NodeServices, Peering
 from durable_streams_cluster.storage.identity import StoredIdentity
-from durable_streams_cluster.storage.kv import Space
+from durable_streams_cluster.storage.kv import Kv, Space
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport import codec
-from durable_streams_cluster.transport.broadcast import Spreading
+from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_cluster.transport.interface import Nowhere, Transport
 from durable_streams_cluster.transport.send_queue import Kind
 from tests.cluster.grpc_api.harness import unjoined_handlers
@@ -50,30 +53,39 @@ class Played:
         return True
 
 
-def one_of_three(transport: Transport, **limits: float) -> tuple[Serving, HttpServer]:
+def build(
+    config: Config, kv: Kv, transport: Transport, clock: Any, create_frontend: Callable[..., Any]
+) -> NodeServices:
+    endpoint = Mock(transport=MagicMock(send=transport.send), persist=AsyncMock())
+    return NodeServices(
+        config=config,
+        kv=kv,
+        stored=STORED,
+        authenticator=None,
+        peering=Peering(endpoint, JoinResult(stored=STORED, address="n1:1", members={}, seeds=())),
+        broadcaster=Broadcaster(None),
+        grpc_handlers=unjoined_handlers(),
+        client_address="",
+        create_frontend=create_frontend,
+        streams_url=str,
+        readiness=Readiness({}),
+        clock=clock,
+        metrics=Metrics(),
+        on_fatal=lambda _: None,
+    )
+
+
+def one_of_three(transport: Transport, **limits: float) -> tuple[NodeServices, HttpServer]:
     """The others are not there."""
     config = Config.load({}, {}, None)
     config = replace(config, limits=replace(config.limits, **limits))
-    metrics = Metrics()
-    calls = unjoined_handlers()
-    serving = Serving(
-        config,
-        MemoryKv(),
-        STORED,
-        SystemClock(),
-        metrics,
-        calls,
-        lambda _: None,
-        authenticator=None,
-        broadcaster=Spreading(),
-        transport=transport,
+    serving = build(
+        config, MemoryKv(), transport, SystemClock(), lambda app: http_server(app, "127.0.0.1", 0, config.limits)
     )
-    http = http_server(serving.app, "127.0.0.1", 0, config.limits)
-    serving.attach(http)
-    return serving, http
+    return serving, serving.frontend
 
 
-async def listening(serving: Serving, http: HttpServer) -> tuple[asyncio.Task[None], str]:
+async def listening(serving: NodeServices, http: HttpServer) -> tuple[asyncio.Task[None], str]:
     """Begin to start it: its start, and a stream's address once requests are taken there."""
     listen, listens = http.start, asyncio.Event()
 
@@ -87,7 +99,7 @@ async def listening(serving: Serving, http: HttpServer) -> tuple[asyncio.Task[No
     return starting, f"http://127.0.0.1:{http.port}/v1/stream/s"
 
 
-async def following(serving: Serving, http: HttpServer) -> tuple[asyncio.Task[None], str]:
+async def following(serving: NodeServices, http: HttpServer) -> tuple[asyncio.Task[None], str]:
     """The same, and n2 leads: it takes what is given to it."""
     begun = await listening(serving, http)
     ((_, _, payload),) = codec.pack([Addressed(N1, Heartbeat(Term(1), Index(0), 0))])
@@ -165,29 +177,17 @@ def test_who_waits_for_a_majority_is_told_before_the_end() -> None:
 
 
 @asynccontextmanager
-async def simulated(kv: StallingKv) -> AsyncIterator[Serving]:
+async def simulated(kv: StallingKv) -> AsyncIterator[NodeServices]:
     """One of three, and the others are away."""
     config = Config.load({}, {}, None)
     away = Followers()
     away.gone = {NEXT, OTHER}
     kept, driver_module.Disk = driver_module.Disk, SimulatedDisk  # type: ignore[misc, assignment]
     try:
-        calls = unjoined_handlers()
-        serving = Serving(
-            config,
-            kv,
-            STORED,
-            SimulatedClock(),
-            Metrics(),
-            calls,
-            lambda _: None,
-            authenticator=None,
-            broadcaster=Spreading(),
-            transport=away,
-        )  # type: ignore[arg-type]
+        # A real listener resolves its address in a thread, and virtual time would jump meanwhile.
+        serving = build(config, kv, away, SimulatedClock(), lambda _: AsyncMock())
     finally:
         driver_module.Disk = kept  # type: ignore[misc]
-    serving.attach(AsyncMock())  # A listener looks its address up in a thread, and time jumps meanwhile.
     start = asyncio.ensure_future(serving.start())
     try:
         await asyncio.sleep(0.1)
@@ -221,9 +221,8 @@ def test_the_port_is_closed_before_live_reads_end() -> None:
     async def main() -> None:
         async with simulated(StallingKv()) as serving:
             happened: list[str] = []
-            front = AsyncMock()
+            front = serving.frontend
             front.drain.side_effect = lambda _: happened.append("closed")
-            serving.attach(front)
             serving.app.drain = lambda: happened.append("ended")  # type: ignore[method-assign]
             await serving.drain()
             assert happened[:2] == ["closed", "ended"]
@@ -236,13 +235,12 @@ def test_an_end_takes_no_longer_than_it_may() -> None:
 
     async def main() -> None:
         async with simulated(StallingKv()) as serving:
-            front = AsyncMock()
+            front = serving.frontend
             front.drain.side_effect = asyncio.sleep  # all the time that it is given
-            serving.attach(front)
             serving.driver._ready_loop._is_idle = lambda: False  # type: ignore[method-assign]
             begun = asyncio.get_running_loop().time()
             await serving.drain()
-            assert asyncio.get_running_loop().time() - begun == pytest.approx(10.0 + LEAST_S)
+            assert asyncio.get_running_loop().time() - begun == pytest.approx(10.0 + MIN_DRAIN_STEP_S)
             front.drain.assert_awaited_once_with(pytest.approx(10.0))
 
     simulate(main)

@@ -9,7 +9,7 @@ import pytest
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.transport import broadcast
-from durable_streams_cluster.transport.broadcast import MARK, Spreading
+from durable_streams_cluster.transport.broadcast import MARK, Broadcaster
 from tests.cluster.transport.harness import Node, run
 from tests.support.virtual_time_node import simulate
 
@@ -29,23 +29,23 @@ class Wire:
             deliver(payload)
 
 
-def listener(node: Spreading) -> Heard:
+def listener(node: Broadcaster) -> Heard:
     heard: Heard = []
-    node.join(object(), lambda where, words: heard.append((where, words)))
+    node.subscribe(object(), lambda where, words: heard.append((where, words)))
     return heard
 
 
 def test_all_others_hear_it_once() -> None:
     async def main() -> None:
-        one, other, wire, back, raft = Spreading(), Spreading(), Wire(), Wire(), list[bytes]()
-        one.others, other.others = wire, back
-        deliver = other.before(lambda _, __, payload: raft.append(payload))
+        wire, back, raft = Wire(), Wire(), list[bytes]()
+        one, other = Broadcaster(wire.tell_all), Broadcaster(back.tell_all)
+        deliver = other.intercept(lambda _, __, payload: raft.append(payload))
         wire.delivered.append(lambda payload: deliver(NodeId("n1"), 1, payload))
         me, mine = object(), Heard()
-        one.join(me, lambda where, words: mine.append((where, words)))
+        one.subscribe(me, lambda where, words: mine.append((where, words)))
         here, there = listener(one), listener(other)
         for number in range(3):
-            one.say(me, "a", b"%d" % number)
+            one.publish(me, "a", b"%d" % number)
         said = [("a", b"0"), ("a", b"1"), ("a", b"2")]
         assert (mine, here, there) == ([], said, [])
         await asyncio.sleep(1)
@@ -54,21 +54,21 @@ def test_all_others_hear_it_once() -> None:
         assert back.told == [], "what was heard is not handed on"
         deliver(NodeId("n1"), 1, b"of Raft")
         assert raft == [b"of Raft"]
-        one.leave(me)
-        other.say(object(), "a", b"x")
+        one.unsubscribe(me)
+        other.publish(object(), "a", b"x")
         assert mine == []
 
     simulate(main)
 
 
 def test_much_is_not_gathered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(broadcast, "MOST_BYTES", 10)
+    monkeypatch.setattr(broadcast, "MAX_BATCH_BYTES", 10)
 
     async def main() -> None:
-        node, wire = Spreading(), Wire()
-        node.others = wire
+        wire = Wire()
+        node = Broadcaster(wire.tell_all)
         for _ in range(4):
-            node.say(None, "a", b"12345")
+            node.publish(None, "a", b"12345")
         assert len(wire.told) == 2
         await asyncio.sleep(1)
         assert len(wire.told) == 2
@@ -77,14 +77,14 @@ def test_much_is_not_gathered(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_what_cannot_be_read_hurts_nobody(caplog: pytest.LogCaptureFixture) -> None:
-    node = Spreading()
+    node = Broadcaster(None)
     heard = listener(node)
-    deliver = node.before(lambda *_: None)
+    deliver = node.intercept(lambda *_: None)
     with caplog.at_level(logging.WARNING):
         for junk in (b"", b"\xff", b"\x91\x01", b"\x91\x92\xa1\xff\xc4\x01a"):
             deliver(NodeId("n1"), 1, MARK + junk)
     assert heard == []
-    assert caplog.text.count("cannot be read") == 4
+    assert caplog.text.count("malformed broadcast") == 4
 
 
 def test_broadcast_reaches_connected_peers() -> None:

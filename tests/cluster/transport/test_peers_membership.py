@@ -23,7 +23,7 @@ from durable_streams_cluster.transport.connection import (
 )
 from durable_streams_cluster.transport.handshake import Identity, Reason, Refused
 from durable_streams_cluster.transport.peers import Kind
-from durable_streams_cluster.transport.rpc_client import Contacts
+from durable_streams_cluster.transport.rpc_client import PeerRpcClient
 from durable_streams_cluster.transport.rpc_codec import Asked, said_to_wire
 from durable_streams_proto.v1.peer_pb2 import ChangeReply, Introduction, ReportReply
 from tests.cluster.transport.fake_peer import dial, greeting, read_frame
@@ -93,7 +93,7 @@ def test_one_of_no_cluster_refuses_streams_and_answers_questions() -> None:
         async with started(one, two):
             await two.until(lambda: two.error("n1") == "refused: cluster: this is a node of no cluster yet")
             other = Said(N2, 2, "c1", begun=True)
-            contacts = Contacts(PeerLimits())
+            contacts = PeerRpcClient(PeerLimits())
             assert await contacts.introduce(str(one.address), other) == said
             assert answers.heard == [other]
             reply = await contacts.change(str(one.address), Remove(N2), "c1", handed_on=True)
@@ -145,7 +145,7 @@ def test_questions_that_nobody_can_mean_are_refused() -> None:
 
 def test_whoever_cannot_be_asked_is_no_connection() -> None:
     async def play() -> None:
-        contacts, said = Contacts(PeerLimits()), Said(NodeId("n1"), 1)
+        contacts, said = PeerRpcClient(PeerLimits()), Said(NodeId("n1"), 1)
         for address in ("127.0.0.1:1", "nowhere", "no-such-host.invalid:1"):
             with pytest.raises(ConnectionError, match=r"^(127|nowhere|no-such)"):
                 await contacts.introduce(address, said)

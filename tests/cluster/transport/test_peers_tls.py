@@ -10,7 +10,7 @@ from durable_streams_cluster.common.limits import PeerLimits
 from durable_streams_cluster.net.tls import Certificates
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.transport.peers import Kind
-from durable_streams_cluster.transport.rpc_client import Contacts
+from durable_streams_cluster.transport.rpc_client import PeerRpcClient
 from tests.cluster.transport.harness import Node, connected, run, started
 from tests.support.certificates import Office
 
@@ -48,6 +48,6 @@ def test_who_is_not_of_this_cluster_is_not_heard(tmp_path: Path, who: str) -> No
             assert not one.connected
             assert not two.connected
             with pytest.raises(ConnectionError):
-                await Contacts(PeerLimits(), papers).introduce(str(one.address), Said(NodeId("n2"), 2, "c1"))
+                await PeerRpcClient(PeerLimits(), papers).introduce(str(one.address), Said(NodeId("n2"), 2, "c1"))
 
     run(play())

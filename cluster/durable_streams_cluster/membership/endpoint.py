@@ -1,0 +1,127 @@
+"""The peer listener of a node, from before the node has joined a cluster until shutdown."""
+
+from collections.abc import Callable, Mapping, Sequence
+
+from durable_streams_cluster.common.deferred import Deferred
+from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.config.schema import Address
+from durable_streams_cluster.membership.join import ClusterJoiner, JoinResult, Persist, said_of
+from durable_streams_cluster.membership.manager import MembershipManager
+from durable_streams_cluster.replica.bootstrap import Said
+from durable_streams_cluster.storage.identity import StoredIdentity
+from durable_streams_cluster.transport.handshake import Identity, Refused
+from durable_streams_cluster.transport.interface import Links, PeerRpc
+from durable_streams_cluster.transport.peers import Handlers
+from durable_streams_cluster.transport.rpc_codec import Asked
+from durable_streams_proto.v1.peer_pb2 import ChangeReply, ReportReply
+
+
+class PeerEndpoint:
+    """Owner of the peer transport. It routes the transport's callbacks and RPCs to the joiner or the manager.
+
+    Until the manager exists, the transport has no cluster ID and rejects every stream, so only RPCs arrive.
+
+    Args:
+        stored: The node's identity at startup.
+        advertise_host: The host at which peers reach this node.
+        persist: Writes the identity file.
+        rpc: Sends RPCs to peers.
+        create_transport: Builds the transport.
+        manager: Resolved when the node has joined a cluster.
+
+    """
+
+    def __init__(
+        self,
+        *,
+        stored: StoredIdentity,
+        advertise_host: str,
+        persist: Persist,
+        rpc: PeerRpc,
+        create_transport: Callable[[Identity, Handlers], Links],
+        manager: Deferred[MembershipManager],
+    ) -> None:
+        self.persist = persist
+        self.rpc = rpc
+        self._advertise_host = advertise_host
+        self._manager = manager
+        self._joiner = ClusterJoiner(stored=stored, persist=persist, rpc=rpc)
+        handlers = Handlers(
+            on_payload=self._on_payload,
+            on_lost=self._on_lost,
+            on_connected=self._on_lost,  # What could not be sent while the stream was down must be sent again.
+            accept=self._check_peer,
+            on_moved=self._on_moved,
+            rpc=self,
+            on_stale_data_dir=self._on_stale_data_dir,
+            on_removed=self._on_removed,
+        )
+        self.transport = create_transport(Identity("", stored.node, stored.incarnation), handlers)
+
+    async def bootstrap_or_join(
+        self, initial: Mapping[NodeId, str], join: Sequence[str], cluster: str = ""
+    ) -> JoinResult:
+        """Return once this node is a member; see ``ClusterJoiner.run``. The transport must be listening."""
+        address = str(Address(self._advertise_host, self.transport.port))
+        return await self._joiner.run(address, initial, join, cluster)
+
+    async def stop(self) -> None:
+        """Close all peer connections and wait for a pending write of the identity file."""
+        manager = self._manager.value
+        if manager is not None:
+            manager.stop()
+        await self.transport.stop()
+        if manager is not None:
+            await manager.wait_until_persisted()
+
+    @property
+    def waits_for(self) -> str:
+        """The reason why the node has not joined a cluster yet; empty once it has."""
+        return "" if self._manager.value is not None else self._joiner.waits_for or "it starts"
+
+    @property
+    def bootstrap_info(self) -> Said:
+        """The introduction that this node sends to others."""
+        return said_of(self._joiner.stored)
+
+    def introduced(self, said: Said) -> Said:
+        """See ``PeerRpcHandler``."""
+        return self._joiner.introduced(said)
+
+    def report(self, cluster: str) -> ReportReply:
+        """See ``PeerRpcHandler``."""
+        if self._manager.value is None:
+            raise Unavailable(f"this node is of no cluster yet: {self.waits_for}")
+        return self._manager.value.report(cluster)
+
+    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> ChangeReply:
+        """See ``PeerRpcHandler``."""
+        if self._manager.value is None:
+            # Omit ``waits_for``: it quotes the last reply, so two waiting nodes would quote each other without end.
+            text = "this node is of no cluster yet; its /readyz says what it waits for"
+            return ChangeReply(result=ChangeReply.NO_LEADER, text=text)
+        return await self._manager.value.change(wish, cluster, forwarded=handed_on)
+
+    def _check_peer(self, peer: Identity) -> Refused | None:
+        return self._manager.value.check_peer(peer) if self._manager.value is not None else None
+
+    def _on_payload(self, sender: NodeId, incarnation: int, payload: bytes) -> None:
+        if (manager := self._manager.value) is not None:
+            manager.on_payload(sender, incarnation, payload)
+
+    def _on_lost(self, peer: NodeId) -> None:
+        if (manager := self._manager.value) is not None:
+            manager.on_lost(peer)
+
+    def _on_moved(self, peer: NodeId, address: str) -> None:
+        if (manager := self._manager.value) is not None:
+            manager.on_moved(peer, address)
+
+    def _on_stale_data_dir(self, peer: NodeId, reason: str) -> None:
+        if (manager := self._manager.value) is not None:
+            manager.on_stale_data_dir(peer, reason)
+
+    def _on_removed(self, peer: NodeId) -> None:
+        if (manager := self._manager.value) is not None:
+            manager.on_removed(peer)

@@ -1,0 +1,89 @@
+"""The checks behind ``/readyz`` and the gRPC health service."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from durable_streams_cluster.admin.status import ReadinessStatus
+from durable_streams_cluster.api.backpressure import ResponseBudget
+from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.common.limits import OPS_CONNECTIONS, Limits
+from durable_streams_cluster.config.schema import Address
+from durable_streams_cluster.driver.status import DriverStatus
+from durable_streams_cluster.http_server.server import HttpServer
+from durable_streams_cluster.net.tls import Certificates
+from durable_streams_cluster.raft import Room
+from durable_streams_cluster.telemetry.health import Check, HealthApp, failing
+from durable_streams_cluster.telemetry.metrics import Metrics
+
+MAX_LEADERLESS_TICKS = 60
+"""Three seconds. An election is shorter, so a probe during one does not move traffic."""
+QUORUM_LOSS_HINT = (
+    "Next step: start the nodes that are down; if a majority is lost for good, see durable-streams admin recover --help"
+)
+
+
+class Readiness:
+    """The registry of a process's readiness checks. A draining process is never ready."""
+
+    def __init__(self, checks: Mapping[str, Check]) -> None:
+        self.draining = False
+        self.checks: dict[str, Check] = {**checks, "draining": self._check_not_draining}
+
+    def is_ready(self) -> bool:
+        """Return whether every check passes."""
+        return not failing(self.checks)
+
+    def status(self) -> ReadinessStatus:
+        """Return the failing checks, for the Admin API."""
+        return ReadinessStatus(not_ready=failing(self.checks), draining=self.draining)
+
+    def _check_not_draining(self) -> tuple[bool, str]:
+        return not self.draining, "draining" if self.draining else "serving"
+
+
+def build_ops_server(
+    address: Address, *, readiness: Readiness, metrics: Metrics, limits: Limits, certificates: Certificates | None
+) -> HttpServer:
+    """Build the listener for ``/livez``, ``/readyz`` and ``/metrics``."""
+    limits = replace(limits, max_connections=OPS_CONNECTIONS)
+    app, budget = HealthApp(readiness.checks, metrics), ResponseBudget(limits)
+    return HttpServer(
+        app, address.host, address.port, limits, budget=budget, origins=None, name="ops", secured=certificates
+    )
+
+
+def check_leader(status: DriverStatus) -> tuple[bool, str]:
+    """Pass if the node has a leader, or had one very recently."""
+    has_leader = status.is_active_leader if status.is_sole_voter else status.leaderless_ticks < MAX_LEADERLESS_TICKS
+    text = f"{status.role.value} in term {status.term}, led by {status.leader or 'nobody'}"
+    if status.leader is not None:
+        return has_leader, text
+    if status.removal_notice:
+        return False, text
+    return has_leader, f"{text} (a majority of {', '.join(status.membership.voters)} is needed). {QUORUM_LOSS_HINT}"
+
+
+def check_promoted(status: DriverStatus, node: NodeId) -> tuple[bool, str]:
+    """Pass unless ``node`` is a learner that is waiting for automatic promotion."""
+    member = status.membership.member(node)
+    if member is not None and member.rises and not member.voter:
+        return False, "a learner: it counts for no majority until it has caught up"
+    return True, "as a voter" if member is not None and member.voter else "as a learner"
+
+
+def check_disk(status: DriverStatus) -> tuple[bool, str]:
+    """Pass unless low disk space makes other nodes a better target for traffic.
+
+    A follower that is low on space still forwards writes, so it fails only when it stops accepting entries and falls
+    behind. A sole voter always passes: clients must reach it to read, and to delete what fills the disk.
+    """
+    space, rejects_writes = status.disk.summary, status.disk.rejects_writes
+    if status.is_leader or status.is_sole_voter:
+        if rejects_writes:
+            return status.is_sole_voter, f"{space}: appends are refused"
+        if status.quorum_lacks_space:
+            return True, f"{space}; the disks of too many others are almost full: appends are refused"
+        return True, space
+    if status.disk.pressure is Room.NONE:
+        return False, f"{space}: nothing is taken from the leader, and what is new is not shown"
+    return True, f"{space}: not fit to lead" if rejects_writes else space
