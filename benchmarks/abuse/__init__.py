@@ -1,1 +1,1 @@
-"""One node under attack: readers that do not read, requests that do not end, and what everybody else notices."""
+"""One node under attack by slow readers and unfinished requests, and the effect on a well-behaved client."""

@@ -164,7 +164,7 @@ def run(server: Server, name: str, groups: list[s.Group], options: argparse.Name
     try:
         writer.start()
         memory.start()
-        bystander = Child("bystander", str(port), s.CALM, s.HOT)
+        bystander = Child("control_client", str(port), s.CALM, s.HOT)
         children.append(bystander)
         time.sleep(1.5)
         bystander.ask()

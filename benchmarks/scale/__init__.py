@@ -1,1 +1,1 @@
-"""python -m benchmarks.scale: whether the design holds when it grows. The second table of README.md."""
+"""Scale tests: many streams, many readers, sustained load and degraded links. Each is a row in ``README.md``."""

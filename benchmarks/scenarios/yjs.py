@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from durable_streams_client import Client
-from durable_streams_client._internal import lib0 as frames
+from durable_streams_client._internal import lib0
 from durable_streams_cluster.features.yjs.update_codec import TEXT, Piece, write
 from tests.support import npm
 from tests.support.cluster_process import running_cluster
@@ -50,10 +50,10 @@ def updates(count: int) -> Iterator[bytes]:
     for number in range(count):
         text, clock, at = f"{number:0{LINE}}\n", number * (LINE + 1), number // 20 % len(ends)
         # Each heading is a text of its own.
-        within = b"" if ends[at] else b"\1" + frames.frame(f"text{at}".encode())
+        within = b"" if ends[at] else b"\1" + lib0.frame(f"text{at}".encode())
         piece = Piece(1, clock, len(text), TEXT, text, ends[at], within=within)
         ends[at] = 1, clock + LINE
-        yield b"\1\1\1" + frames.number(clock) + write(piece) + b"\0"
+        yield b"\1\1\1" + lib0.number(clock) + write(piece) + b"\0"
 
 
 def fill(port: int, count: int) -> None:
@@ -63,7 +63,7 @@ def fill(port: int, count: int) -> None:
     connection.getresponse().read()
     body = b""
     for number, update in enumerate(updates(count), 1):
-        body += frames.frame(update)
+        body += lib0.frame(update)
         if number % 100 == 0:
             connection.request("POST", DOC, body)
             answer = connection.getresponse()

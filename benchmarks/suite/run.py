@@ -20,8 +20,7 @@ from pathlib import Path
 
 from benchmarks.loadgen import workloads
 from benchmarks.loadgen.wrk import wrk
-from benchmarks.suite import single_node
-from benchmarks.suite import three_nodes as three
+from benchmarks.suite import single_node, three_nodes
 from benchmarks.suite.cases import Figures, Row, Verdict, verdicts
 from benchmarks.suite.report import Rounds, markdown, medians, plots
 from benchmarks.systems.base import contenders
@@ -76,28 +75,28 @@ def one_node(stack: contextlib.ExitStack, folder: Path, options: argparse.Namesp
     return list(single_node.rows({each.name: each for each in found}, redis, options.megabytes))
 
 
-def three_nodes(stack: contextlib.ExitStack, folder: Path, options: argparse.Namespace) -> Sequence[Row]:
+def three_node_rows(stack: contextlib.ExitStack, folder: Path, options: argparse.Namespace) -> Sequence[Row]:
     """Rows 4, 5, 11 and 12."""
     cluster = stack.enter_context(running_cluster(folder=folder / "cluster"))
     etcd = stack.enter_context(running_etcd(folder / "etcd")) if "etcd" in options.peers else None
     files = contenders(folder, {"files"})[0] if "files" in options.peers else None
     if files is not None:
         assert isinstance(stack.enter_context(running(files.server)), ReferenceServer)
-    return list(three.rows(cluster, etcd, files))
+    return list(three_nodes.rows(cluster, etcd, files))
 
 
 def producers(stack: contextlib.ExitStack, folder: Path, options: argparse.Namespace) -> Sequence[Row]:
     """Row 6."""
     cluster = stack.enter_context(running_cluster(folder=folder / "cluster"))
     nats = stack.enter_context(running_nats(folder / "nats")) if "nats" in options.peers else None
-    producing = three.Producing(cluster, nats)
+    producing = three_nodes.Producing(cluster, nats)
     stack.callback(producing.close)
     return list(producing.rows())
 
 
 PARTS: dict[Part, tuple[str, ...]] = {
     one_node: ("1", "1b", "2", "3", "7", "8", "9", "10", "11, one"),
-    three_nodes: ("4", "5", "11, 3", "12"),
+    three_node_rows: ("4", "5", "11, 3", "12"),
     producers: ("6",),
 }
 
