@@ -1,7 +1,19 @@
-"""The client of durable streams, and the ``durable-streams`` command.
+"""The Durable Streams client SDK, and the ``durable-streams`` command.
 
-The base install holds this package and needs grpcio and protobuf only; the nodes are in the ``[cluster]`` extra. What
-is named here is public, and so are ``errors``, ``sync``, ``tokens`` and, for users' tests, ``testing``; no more is.
+The base install needs only grpcio, protobuf and shtab. The server is in the ``[cluster]`` extra, and the SDK never
+imports it. The public API is the names exported here, and ``errors``, ``sync``, ``tokens``, ``ai``, ``state``, ``yjs``,
+``testing`` and ``subscriptions.webhooks``.
+
+Each module or package imports only those listed before it; import-linter enforces this (see ``pyproject.toml``).
+
+- ``errors``, ``types``, ``tokens``: exceptions, value types and token signing.
+- ``_internal``: encodings, value parsers and the retry policy.
+- ``transport``: the gRPC and HTTP transports, and the session that handles share.
+- ``streams``: stream handles, the producer and the consumer.
+- ``subscriptions``: subscription handles, workers and webhook verification.
+- ``client``, ``sync``: the asynchronous client and its blocking wrapper.
+- ``admin``, ``ai``, ``state``, ``testing``, ``yjs``: optional parts, which are independent of each other.
+- ``cli``: the command line.
 """
 
 from durable_streams_client.client import Client

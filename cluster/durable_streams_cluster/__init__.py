@@ -1,21 +1,33 @@
-"""The node: replicated, durable streams behind an HTTP gateway.
+"""The Durable Streams server: a Raft-replicated node, and a stateless HTTP gateway.
 
-Layers, from the pure middle outwards (read them in this order):
+The only public name is ``EmbeddedNode``, which runs a node inside another program. Each package imports only packages
+listed before it; import-linter enforces this (see ``pyproject.toml``).
 
-1. ``streams``: the rules of the protocol as a state machine; no disk, no clock, no HTTP.
-2. ``raft``: the consensus core; ``tick``, ``step``, ``propose``, ``ready`` and nothing else.
-3. ``storage``: the key space, and the two stores (RocksDB, memory) behind one small port.
-4. ``replica``: joins the three, one synchronous turn at a time: events in, ``Effects`` out.
-5. ``runtime``: the shell; the event loop, the disk thread, what can block or fail.
-6. ``gateway``: HTTP in and out as values, and the two loops that wait (long-poll, SSE).
-7. ``observe``: what the node says of itself.
-
-``api.Streams`` is the one door between 5 and 6, ``asked`` what every request has to keep to, however it came; ``node``
-builds every object; ``cli`` reads argv and environment. ``embedded`` is a node inside another program, and
-``EmbeddedNode`` the one name that is public here.
+- ``common``: IDs, errors, limits and clocks.
+- ``egress``: the outbound HTTP client and its URL allowlist.
+- ``config``: settings, their sources and their validation.
+- ``telemetry``: metrics, logs, health checks and tracing.
+- ``raft``: the sans-I/O Raft core.
+- ``streams``: the deterministic stream state machine. It does not import ``raft``.
+- ``api``: the stream service interface that the HTTP and gRPC front ends call.
+- ``net``: listeners, TLS and certificates.
+- ``auth``: authentication, scopes and rate limits.
+- ``storage``: the key-value interface, the key schema, and the RocksDB and in-memory stores.
+- ``replica``: the sans-I/O replica, which combines Raft, the state machine and storage.
+- ``transport``: connections between nodes.
+- ``driver``: the asyncio loop that runs the replica and performs its I/O.
+- ``membership``: bootstrap, joining and membership changes.
+- ``service``: the node's implementation of ``api``, with expiry, retention and quotas.
+- ``admin``: status, checkpoints, restore and offline recovery.
+- ``http_api``: the Durable Streams protocol as an ASGI application.
+- ``http_server``: the HTTP server and its connection limits.
+- ``grpc_api``: the gRPC services.
+- ``gateway``: the standalone gateway's implementation of ``api``, on top of the SDK.
+- ``features``: subscriptions, Yjs, state and the durable proxy, which are independent of each other.
+- ``server``: the composition roots of the node, the gateway and the embedded node.
+- ``cli``: the server's commands.
 """
 
-import importlib
 from typing import TYPE_CHECKING
 
 from durable_streams_cluster.common.version import __version__
@@ -27,14 +39,15 @@ __all__ = ["EmbeddedNode", "__version__"]
 
 
 def __getattr__(name: str) -> object:
-    """Find a public name when it is asked for: the command and its help need nothing of what a node needs."""
+    """Import ``EmbeddedNode`` on first use, so that the command line works without the node's dependencies."""
     if name != "EmbeddedNode":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
-        return importlib.import_module("durable_streams_cluster.server.embedded").EmbeddedNode
+        from durable_streams_cluster.server.embedded import EmbeddedNode
     except ModuleNotFoundError as error:
         package = (error.name or "").partition(".")[0]
         if package.startswith("durable_streams"):
             raise
         text = f"{name} needs the package {package!r}; try: pip install 'durable-streams-cluster[cluster]'"
         raise ModuleNotFoundError(text, name=error.name) from error
+    return EmbeddedNode

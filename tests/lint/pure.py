@@ -53,4 +53,4 @@ PURE_DEFINITIONS = {
 }
 
 # Modules that only declare types or constants. Pure code may import them, as it may import generated messages.
-DECLARATIONS = frozenset({f"{CLUSTER}.api.interface", f"{CLUSTER}.common.version"})
+DECLARATIONS = frozenset({f"{CLUSTER}.api.interface"})

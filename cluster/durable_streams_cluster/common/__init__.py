@@ -1,1 +1,11 @@
-"""The common package."""
+"""Basic types that every server package may use.
+
+- ``ids``: typed identifiers, such as ``NodeId``, ``Term`` and ``Index``.
+- ``errors``: the exception hierarchy.
+- ``limits``: resource limits, and the memory, disk and file descriptor budgets.
+- ``clock``: injectable monotonic and wall clocks.
+- ``deferred``: a write-once holder for a dependency that is created after its consumers.
+- ``version``: the server's version.
+
+This is the bottom layer: it imports only the standard library.
+"""

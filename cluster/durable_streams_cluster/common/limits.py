@@ -197,7 +197,7 @@ class DiskPlan:
       and levels follow from ``flush_bytes`` (``storage.rocksdb.open``) so that half of the reserve is enough for one.
       Where it is not, because much waits to be rewritten, more is kept free (``storage.rocksdb.disk_guard``).
     * What was let in before is still to be written: twice, as entry and as data. Admission counts it
-      (``runtime.space``).
+      (``driver.disk_space``).
     """
 
     reserve: int

@@ -1,3 +1,5 @@
-"""The version of the server package."""
+"""The version of the installed distribution. ``pyproject.toml`` is its only source."""
 
-__version__ = "0.1.0"
+from importlib.metadata import version
+
+__version__ = version("durable-streams-cluster")

@@ -1,4 +1,4 @@
-"""What a stand-alone gateway was told, as frozen and checked values. Pure, as ``config``."""
+"""A standalone gateway's validated, immutable configuration."""
 
 import re
 from collections.abc import Mapping

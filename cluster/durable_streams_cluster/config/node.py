@@ -1,9 +1,4 @@
-"""Config: what a node was told, as frozen and checked values; where each came from is kept beside it.
-
-``settings.SETTINGS`` is the one list of what there is, and ``given`` finds who gave what. Everything here is pure:
-``Config.load`` is handed the arguments, the environment and the text of the file (``cli`` alone reads them), so a test
-needs no process and no disk.
-"""
+"""A node's validated, immutable configuration, with the source of each value."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -115,7 +110,7 @@ class Config:
     yjs_merge_after: int
     """Bytes of updates to a document, after which they are merged."""
     webhooks: tuple[str, ...]
-    """Patterns of ``proxy.allowed``: which URLs may be told that there is work."""
+    """Patterns of ``egress.allowlist``: which URLs may be told that there is work."""
     given: tuple[Given, ...]
     warnings: tuple[str, ...]
     """For the log: what was ignored."""

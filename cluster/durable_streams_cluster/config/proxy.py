@@ -1,10 +1,8 @@
-"""What the proxy was told, as frozen and checked values. Pure."""
+"""The durable proxy's validated, immutable configuration."""
 
-import importlib
 import re
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 from durable_streams_client._internal.parsing import parse_size
 from durable_streams_cluster.config.schema import parse_duration
@@ -24,7 +22,7 @@ class ProxyConfig:
     secrets: tuple[str, ...] = ()
     """Who has one may ask; the first signs URLs. None: there is no proxy."""
     allow: tuple[str, ...] = ()
-    """Patterns of ``proxy.allowed``: whom a client may name."""
+    """Patterns of ``egress.allowlist``: whom a client may name."""
     routes: tuple[tuple[str, str], ...] = ()
     """Below ``/x/``: a name, and the URL that it stands for."""
     ttl_s: int = 86_400
@@ -58,25 +56,24 @@ class ProxyConfig:
 
 
 def parse_allow(text: str) -> tuple[str, ...]:
-    """Patterns of ``proxy.allowed``. Raises ValueError."""
+    """Patterns of ``egress.allowlist``. Raises ValueError."""
     patterns = tuple(items(text))
     if patterns:
-        _allowed().Allowed(patterns)
+        from durable_streams_cluster.egress import allowlist  # Needs ada-url, which the base install lacks.
+
+        allowlist.Allowed(patterns)
     return patterns
 
 
 def _parse_routes(text: str) -> tuple[tuple[str, str], ...]:
     found: dict[str, str] = {}
     for item in items(text):
+        from durable_streams_cluster.egress import allowlist  # Needs ada-url, which the base install lacks.
+
         name, _, url = item.partition("=")
-        if not _NAME.fullmatch(name) or parse_url(url) is None:
+        if not _NAME.fullmatch(name) or parse_url(url) is None or (parsed := allowlist.parse(url)) is None:
             raise ValueError(f"{item!r} is not NAME=http(s)://HOST[:PORT][/PATH]")
         if name in found:
             raise ValueError(f"{name!r} is there twice")
-        found[name] = _allowed().parse(url).href.rstrip("/")
+        found[name] = parsed.href.rstrip("/")
     return tuple(found.items())
-
-
-def _allowed() -> Any:
-    """By name: a configuration without a proxy is checked without the packages that it needs."""
-    return importlib.import_module("durable_streams_cluster.egress.allowlist")
