@@ -216,7 +216,7 @@ async def _doctor(admin: Admin, given: str | None) -> str:
 
 
 def archive(parts: Mapping[str, Mapping[str, str]], files: Mapping[str, str], now_s: int) -> bytes:
-    """Return a .tar.gz with a folder for each node, and beside them ``files``, as of Unix time ``now_s``."""
+    """Return a .tar.gz with a directory per node and ``files`` at the top, all with mtime ``now_s``."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as tar:
         of_nodes = {
@@ -237,7 +237,7 @@ def _plain(name: str) -> str:
 
 
 def _become(node: str, reply: ChangeReply) -> str:
-    """What a member is after the change."""
+    """Describe the member's state after the change."""
     member = next((each for each in reply.members if each.node == node), None)
     if member is None:
         return f"{node} belongs to the cluster no more. Its process can be ended, and its data directory deleted"

@@ -20,7 +20,7 @@ _NOT_CURRENT = "no leader was heard from: this is what the node that was asked k
 
 
 def status_text(reply: StatusReply) -> str:
-    """Return a header, a row for each member, and a line for each that is not as it should be."""
+    """Return a header, a row for each member, and a note for each member that is unreachable or not ready."""
     answer = sum(row.reachable for row in reply.members)
     leads = f"led by {reply.leader} in term {reply.term}" if reply.leader else f"nobody leads, in term {reply.term}"
     lines = [f"cluster {reply.cluster}, {leads}; {answer} of {len(reply.members)} members answer", ""]
@@ -79,29 +79,29 @@ def _state(row: MemberStatus) -> str:
 
 
 def status_json(reply: StatusReply) -> str:
-    """Return all that is known; null where a member did not answer."""
+    """Return the full status. The fields of an unreachable member are null."""
     members = [_member(row.member) | _figures(row) for row in reply.members]
     return _json(_about(reply) | {"members": members})
 
 
 def members_json(reply: StatusReply) -> str:
-    """Return who belongs."""
+    """Return the membership."""
     return _json({"cluster": reply.cluster, "current": reply.current} | _listed(row.member for row in reply.members))
 
 
 def change_json(reply: ChangeReply) -> str:
-    """Return who belongs now."""
+    """Return the membership after a change."""
     return _json({"cluster": reply.cluster, "text": reply.text} | _listed(reply.members))
 
 
 def usage_json(owners: Sequence[OwnerUsage]) -> str:
-    """Return what each owner keeps."""
+    """Return the storage use of each owner."""
     rows = [{"owner": each.owner, "streams": each.streams, "stored_bytes": each.stored_bytes} for each in owners]
     return _json({"owners": rows})
 
 
 def leader_json(reply: StatusReply) -> str:
-    """Return who leads."""
+    """Return the leader and its term."""
     return _json(_about(reply))
 
 

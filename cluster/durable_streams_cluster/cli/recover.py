@@ -18,8 +18,8 @@ from durable_streams_cluster.telemetry import logs
 EXIT_OK, EXIT_REFUSED = 0, 1
 
 _DESCRIPTION = """\
-Recover a cluster after a majority of its nodes and their disks are lost for good. This creates a new one-node cluster
-from the most up-to-date data directory. Writes that only the lost nodes had are lost, even if they were acknowledged.
+Recover a cluster after a majority of its nodes and their disks are permanently lost. This creates a new one-node
+cluster from the most up-to-date data directory. Writes that only the lost nodes had are lost, even if acknowledged.
 
 Without --unsafe, nothing in the data changes: the command reads the directories, which must be writable, and reports
 what it would do. Name every remaining directory, including damaged ones, and stop their nodes first. Recovery is

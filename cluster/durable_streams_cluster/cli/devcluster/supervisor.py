@@ -18,9 +18,9 @@ from durable_streams_cluster.cli.devcluster.plan import LOOPBACK, LocalNode, Pla
 from durable_streams_cluster.common.ids import NodeId
 
 STOP_S = 20.0
-"""How long a node may drain. It gives itself ten seconds for requests, and two or three for the disk and its peers."""
+"""The drain timeout. A node allows itself 10 seconds for requests, and 2 or 3 more for its disk and peers."""
 PROBE_S = 0.5
-"""How often the nodes are asked who leads."""
+"""The interval between polls for the leader."""
 MAX_LINE = 64 * 1024
 """A longer line of a node's log is shown in pieces."""
 PROBE_TIMEOUT_S = 1.0
