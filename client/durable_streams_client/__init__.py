@@ -1,18 +1,19 @@
-"""The Durable Streams client SDK, and the ``durable-streams`` command.
+"""The Durable Streams SDK and the ``durable-streams`` command.
 
-The base install needs only grpcio, protobuf and shtab. The server is in the ``[cluster]`` extra, and the SDK never
-imports it. The public API is the names exported here, and ``errors``, ``sync``, ``tokens``, ``ai``, ``state``, ``yjs``,
-``testing`` and ``subscriptions.webhooks``.
+The base install needs only grpcio and protobuf. The public API is the names exported here, the modules ``errors``,
+``sync``, ``tokens`` and ``subscriptions.webhooks``, and the packages ``admin``, ``ai``, ``state``, ``testing`` and
+``yjs``.
 
-Each module or package imports only those listed before it; import-linter enforces this (see ``pyproject.toml``).
+Each of these imports only from the lines above it:
 
-- ``errors``, ``types``, ``tokens``: exceptions, value types and token signing.
-- ``_internal``: encodings, value parsers and the retry policy.
-- ``transport``: the gRPC and HTTP transports, and the session that handles share.
-- ``streams``: stream handles, the producer and the consumer.
+- ``errors``, ``types``, ``tokens``: exceptions, values and token minting.
+- ``_internal``: encoding and retry helpers.
+- ``transport``: gRPC, HTTP, and the ``Session`` that a client shares with its handles.
+- ``streams``: stream handles, producers and followers.
 - ``subscriptions``: subscription handles, workers and webhook verification.
-- ``client``, ``sync``: the asynchronous client and its blocking wrapper.
-- ``admin``, ``ai``, ``state``, ``testing``, ``yjs``: optional parts, which are independent of each other.
+- ``client``: the asyncio ``Client``.
+- ``sync``: the blocking API.
+- ``admin``, ``ai``, ``state``, ``testing``, ``yjs``: optional APIs, independent of each other.
 - ``cli``: the command line.
 """
 
@@ -21,7 +22,8 @@ from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.consumer import FileOffsetStore, Follower, OffsetStore
 from durable_streams_client.streams.producer import Producer, ProducerLimits
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.subscriptions.subscription import Claim, Subscription, SubscriptionInfo
+from durable_streams_client.subscriptions.claim import Claim
+from durable_streams_client.subscriptions.subscription import Subscription
 from durable_streams_client.subscriptions.worker import Work, Worker
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
@@ -33,6 +35,7 @@ from durable_streams_client.types import (
     ListedStream,
     Offset,
     Page,
+    SubscriptionInfo,
 )
 
 __all__ = [

@@ -7,17 +7,13 @@ from typing import Self
 
 from durable_streams_client._internal import encoding
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.subscriptions.subscription import (
-    Subscription,
-    SubscriptionInfo,
-    list_subscriptions,
-)
+from durable_streams_client.subscriptions.subscription import Subscription
 from durable_streams_client.subscriptions.worker import Worker
 from durable_streams_client.transport.base import DEFAULT_TARGET, Transport
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.session import Session
 from durable_streams_client.transport.tls import Tls
-from durable_streams_client.types import ListedStream, Token
+from durable_streams_client.types import CallOptions, ListedStream, SubscriptionInfo, Token
 
 LIST_PAGE = 1000
 
@@ -83,7 +79,7 @@ class Client:
 
     async def subscriptions(self, *, timeout_s: float | None = None) -> Sequence[SubscriptionInfo]:
         """All that may be seen, by name. Other servers know no such list."""
-        return await list_subscriptions(self.session, timeout_s)
+        return await self.session.transport.subscriptions.list_all(CallOptions(self.session.timeout(timeout_s)))
 
     def worker(
         self,
@@ -109,7 +105,14 @@ class Client:
         """
         if not (wake_stream or subscription):
             raise ValueError("name the wake stream of subscriptions, or one subscription")
-        return Worker(self.session, wake_stream, subscription, name, max_bytes, idle_s)
+        return Worker(
+            self.session,
+            wake_stream=wake_stream,
+            subscription=subscription,
+            name=name,
+            max_bytes=max_bytes,
+            idle_s=idle_s,
+        )
 
     async def list(
         self, prefix: str = "", *, after: str = "", timeout_s: float | None = None

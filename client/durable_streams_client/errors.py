@@ -39,6 +39,7 @@ something. Of a producer's batch, or whatever else may be sent twice, both may c
 sending was lost, a refusal of the second says nothing of the first, and has ``maybe_applied``.
 """
 
+from dataclasses import dataclass
 from typing import Self
 
 
@@ -51,6 +52,8 @@ class DurableStreamError(Exception):
     maybe_applied = False
     resent = False
     """It is the answer to a request that was sent before, and nobody knows what came of that: it may have happened."""
+    rejection: "Rejection | None" = None
+    """The server's exact reason, if a subscription rejected the request."""
 
     def after_another(self) -> Self:
         """The same, of a request that was sent before: stored then, perhaps, and refused now."""
@@ -289,3 +292,33 @@ class ClientClosedError(DurableStreamError):
     """The client was closed, or was made by another process: see ``Client``."""
 
     code = "closed"
+
+
+@dataclass(frozen=True, slots=True)
+class Rejection:
+    """Why a subscription rejected a request. ``SubscriptionError`` in subscriptions.proto documents the fields."""
+
+    code: str
+    message: str
+    holder: str | None = None
+    generation: int | None = None
+
+    def to_error(self, default: DurableStreamError) -> DurableStreamError:
+        """Return the exception for this code, or ``default`` if the code has no class of its own."""
+        error = default
+        if self.code == "ALREADY_CLAIMED":
+            error = ClaimedError(self.message, str(self.holder or ""))
+        elif self.code in _REJECTIONS:
+            error = _REJECTIONS[self.code](self.message)
+        elif isinstance(error, BadRequestError):
+            error.code = self.code.lower()
+        error.rejection = self
+        return error
+
+
+_REJECTIONS: dict[str, type[SubscriptionError]] = {
+    "SUBSCRIPTION_NOT_FOUND": SubscriptionNotFoundError,
+    "SUBSCRIPTION_ALREADY_EXISTS": SubscriptionExistsError,
+    "NO_PENDING_WORK": NoWorkError,
+    "FENCED": WorkLostError,
+}

@@ -27,8 +27,7 @@ from durable_streams_client import client
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
 from durable_streams_client.streams import consumer, producer, stream
 from durable_streams_client.streams.producer import ProducerLimits
-from durable_streams_client.subscriptions import subscription, worker
-from durable_streams_client.subscriptions.subscription import SubscriptionInfo
+from durable_streams_client.subscriptions import claim, subscription, worker
 from durable_streams_client.subscriptions.worker import Work
 from durable_streams_client.transport.base import DEFAULT_TARGET
 from durable_streams_client.transport.http.codec import RequestHeaders
@@ -42,6 +41,7 @@ from durable_streams_client.types import (
     ListedStream,
     Offset,
     Page,
+    SubscriptionInfo,
     Token,
 )
 
@@ -435,7 +435,7 @@ class Subscription:
 class Claim:
     """See ``durable_streams_client.Claim``."""
 
-    def __init__(self, loop: Loop, inner: subscription.Claim) -> None:
+    def __init__(self, loop: Loop, inner: claim.Claim) -> None:
         self._loop, self._inner = loop, inner
         self.generation, self.streams, self.lease_s = inner.generation, inner.streams, inner.lease_s
 

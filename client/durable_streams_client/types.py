@@ -2,9 +2,9 @@
 
 import json
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any
+from typing import Any, Literal
 
 Offset = str
 """A place in a stream, as the server gave it out: opaque, and in the order of the stream when compared as text."""
@@ -200,40 +200,126 @@ class DeleteRequest:
     path: str
 
 
-@dataclass(frozen=True, slots=True)
-class Asker:
-    """For whom a gateway asks."""
-
-    may: tuple[str, ...]
-    """What he was granted."""
-    owner: str = ""
-    """Whose a subscription is that he makes."""
+SubscriptionType = Literal["webhook", "pull-wake"]
+DEFAULT_LEASE_MS = 30_000
 
 
 @dataclass(frozen=True, slots=True)
-class ControlRequest:
-    """Something that is asked of subscriptions (PROTOCOL 6, 7)."""
+class SubscriptionSpec:
+    """The requested configuration of a subscription (PROTOCOL 6.2). See ``Subscription.create``."""
 
-    operation: str
-    """As in ``streams.proto``."""
-    subscription: str = ""
-    body: bytes = b""
-    """JSON."""
-    token: str = ""
-    """Of a worker."""
-    url: str = ""
-    """Of streams, for who is to call back; empty: as the server says."""
-    by: str = ""
-    """Names this request at random, where it may be sent again."""
-    asker: Asker | None = None
+    type: SubscriptionType
+    pattern: str | None = None
+    streams: tuple[str, ...] = ()
+    webhook: str | None = None
+    wake_stream: str | None = None
+    lease_ttl_ms: int = DEFAULT_LEASE_MS
+    description: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class ControlReply:
-    """What a server says of subscriptions: a status of HTTP, and JSON."""
+class LinkedStream:
+    """A stream that belongs to a subscription."""
 
-    status: int
-    body: bytes
+    path: str
+    explicit: bool
+    """Whether it was linked by path and not only matched by the pattern."""
+    offset: Offset
+    """Everything before this offset is acknowledged."""
+
+
+@dataclass(frozen=True, slots=True)
+class PendingStream(LinkedStream):
+    """A linked stream that has unacknowledged data."""
+
+    tail: Offset
+    """The stream's tail at the time of the claim."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SubscriptionInfo:
+    """The configuration and current state of a subscription (PROTOCOL 6.3).
+
+    Listings omit ``streams``, ``jwks_url`` and ``signing_key_id``.
+    """
+
+    id: str
+    type: SubscriptionType
+    status: Literal["active", "failed"]
+    """``failed`` if the last attempt to deliver a wake failed. The server keeps retrying."""
+    pattern: str | None
+    streams: tuple[LinkedStream, ...]
+    webhook: str | None
+    """The webhook URL. It may be a secret, so only the owner and administrators receive it."""
+    jwks_url: str | None
+    """The URL of the keys that verify webhook signatures."""
+    wake_stream: str | None
+    lease_s: float
+    description: str | None
+    pending: bool
+    """Whether any stream has unacknowledged data."""
+    holder: str | None
+    """The worker that holds the lease."""
+    generation: int
+    """The generation of the latest wake."""
+    created_at_ms: int
+    """Unix time."""
+    signing_key_id: str | None
+    """The key that currently signs webhook requests."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseRef:
+    """Identifies a lease. The worker token proves that the caller holds it."""
+
+    subscription: str
+    wake_id: str
+    generation: int
+    token: str = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseGrant:
+    """A lease and the work that it covers."""
+
+    lease: LeaseRef
+    streams: tuple[PendingStream, ...]
+    lease_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class StreamAck:
+    """Acknowledges all data of a stream before an offset."""
+
+    path: str
+    offset: Offset
+
+
+@dataclass(frozen=True, slots=True)
+class SigningKey:
+    """A raw Ed25519 public key that verifies webhook signatures (PROTOCOL 6.5)."""
+
+    id: str
+    public_key: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class OnBehalfOf:
+    """The principal for which a request is made."""
+
+    scopes: tuple[str, ...]
+    owner: str | None
+    """The principal's name, which owns the subscriptions that it creates."""
+
+
+@dataclass(frozen=True, slots=True)
+class CallOptions:
+    """Options of one subscription operation. HTTP supports only ``timeout_s``; see subscriptions.proto for the rest."""
+
+    timeout_s: float
+    idempotency_key: str = ""
+    on_behalf_of: OnBehalfOf | None = None
+    base_url: str = ""
 
 
 @lru_cache(maxsize=256)

@@ -21,7 +21,7 @@ _MODULES_BY_PACKAGE = {
     f"{CLUSTER}.egress": "allowlist headers",
     f"{CLUSTER}.features.proxy": "signed_urls",
     f"{CLUSTER}.features.state": "materialize superseded",
-    f"{CLUSTER}.features.subscriptions": "leases model patterns schemas",
+    f"{CLUSTER}.features.subscriptions": "errors leases model patterns schemas validation",
     f"{CLUSTER}.features.yjs": "merge paths responses update_codec",
     f"{CLUSTER}.gateway": "convert tail_cache",
     f"{CLUSTER}.grpc_api": "codec errors",
@@ -30,7 +30,7 @@ _MODULES_BY_PACKAGE = {
     f"{CLUSTER}.transport": "codec handshake send_queue",
     CLIENT: "errors types",
     f"{CLIENT}.cli": "admin_output argtypes",
-    f"{CLIENT}.transport": "control http.codec",
+    f"{CLIENT}.transport": "http.codec",
     f"{CLIENT}.yjs": "updates",
 }
 PURE_MODULES = frozenset(
@@ -39,7 +39,7 @@ PURE_MODULES = frozenset(
 
 # Pure classes and functions in modules that also perform I/O. What they use of their own module is checked too.
 PURE_DEFINITIONS = {
-    f"{CLUSTER}.features.subscriptions.signing": "StoredKey Key key_of",
+    f"{CLUSTER}.features.subscriptions.signing": "StoredKey Key",
     f"{CLUSTER}.http_api.pages": "response listing",
     f"{CLUSTER}.transport.connection": "frame payloads said heard Frames",
     f"{CLIENT}.cli.admin": "archive",
@@ -47,7 +47,7 @@ PURE_DEFINITIONS = {
     f"{CLIENT}.cli.import_export": "default_format exported Importer",
     f"{CLIENT}.cli.output": "printable table",
     f"{CLIENT}.streams.producer": "ProducerLimits Accumulator",
-    f"{CLIENT}.transport.grpc.codec": "create append write written created head listed page decode_error control_of",
+    f"{CLIENT}.transport.grpc.codec": "create append write written created head listed page decode_error",
     f"{CLIENT}.transport.grpc.routing": "Routes",
     f"{CLIENT}.transport.grpc.writer": "parent",
 }

@@ -5,7 +5,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from durable_streams_cluster.api.interface import Controls
 from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.ids import NodeId
@@ -13,6 +12,7 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.features.state.compactor import Compaction
+from durable_streams_cluster.features.subscriptions.routes import JsonHandler
 from durable_streams_cluster.features.subscriptions.wiring import Subscribing
 from durable_streams_cluster.features.yjs.compactor import Documents
 from durable_streams_cluster.http_api.app import GatewayApp
@@ -143,7 +143,7 @@ class Life:
         self.replica: Replica
         self.driver: Driver
         self.streams: LocalStreams
-        self.controls: Controls
+        self.subscriptions: JsonHandler
         self.app: GatewayApp
 
     async def _keep(self, stored: StoredIdentity) -> None:
@@ -204,7 +204,7 @@ class Life:
         documents = Documents(self.driver.group, merger, MERGED_AFTER, 1 << 20)
         rng = Random(node.random.getrandbits(62))
         subscribing = Subscribing(self.driver.group, self.streams, Hooks(self), LIMITS, clock, rng, self.metrics)
-        self.controls = subscribing.controls
+        self.subscriptions = JsonHandler(subscribing.api, LIMITS.max_path_bytes)
         self._jobs = Jobs(
             self.driver.group,
             self.streams,

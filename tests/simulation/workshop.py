@@ -5,11 +5,13 @@ import json
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from durable_streams_cluster.api.interface import Control, Controlled, From, Page
+from durable_streams_client.types import OnBehalfOf
+from durable_streams_cluster.api.interface import From, Page
 from durable_streams_cluster.auth.principal import ANYONE
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.features.subscriptions.dispatcher import Answered, Unanswered
 from durable_streams_cluster.features.subscriptions.index import LOGS
+from durable_streams_cluster.features.subscriptions.routes import Operation, Route, RoutedRequest
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import parse
 from durable_streams_cluster.streams.outcomes import Appended, Created
@@ -78,16 +80,23 @@ class Workshop(Client):
             status, told = await self.control("create", name, wanted)
         assert status in (200, 201), told
 
-    async def control(self, operation: str, name: str, body: object = None, token: str = "") -> tuple[int, Document]:
+    async def control(
+        self, operation: Operation, name: str, body: object = None, token: str = ""
+    ) -> tuple[int, Document]:
         """Ask until there is an answer."""
-        given = json.dumps(body).encode() if body is not None else b""
-        by = self.random.randbytes(6).hex()
-        asked = Control(operation, name, given, token, "http://node.test/v1/stream", ANYONE.grants.texts, None, by)
+        asked = RoutedRequest(
+            route=Route(operation, name),
+            body=json.dumps(body).encode() if body is not None else b"",
+            principal=OnBehalfOf(ANYONE.grants.texts, None),
+            worker_token=token,
+            base_url="http://node.test/v1/stream",
+            idempotency_key=self.random.randbytes(6).hex(),
+        )
         resent = False
         while True:
             life = self.life()
             try:
-                answered = await self._ask(life, asked)
+                status, response = await self._ask(life, asked)
             except (BrokenConnection, ConnectionRefusedError, ClusterError) as error:
                 if not isinstance(error, ConnectionRefusedError):
                     resent = True
@@ -95,15 +104,15 @@ class Workshop(Client):
                 await asyncio.sleep(self.random.uniform(0.02, 0.3))
             else:
                 self.resent = resent
-                return answered.status, json.loads(answered.body) if answered.body else {}
+                return status, json.loads(response) if response else {}
 
-    async def _ask(self, life: "Life | None", asked: Control) -> Controlled:
+    async def _ask(self, life: "Life | None", asked: RoutedRequest) -> tuple[int, bytes]:
         if life is None:
             raise ConnectionRefusedError
-        answer = life.ask(lambda: life.controls.control(asked), 0.0003, self.random.uniform(0.0001, 0.001))
+        answer = life.ask(lambda: life.subscriptions.handle(asked), 0.0003, self.random.uniform(0.0001, 0.001))
         timer = self.world.loop.call_later(self.patience_s, _give_up, answer)
         try:
-            answered: Controlled = await answer
+            answered: tuple[int, bytes] = await answer
         finally:
             timer.cancel()
         return answered
@@ -120,11 +129,11 @@ class Workshop(Client):
         await self._subscribe(PASSING)
         if status == 200:
             said = {"wake_id": claim["wake_id"], "generation": claim["generation"], "done": True}
-            status, _ = await self.control("report", PASSING, said, claim["token"])
+            status, _ = await self.control("ack", PASSING, said, claim["token"])
             while status == 404 and self.unanswered["delete", PASSING]:
                 self.unanswered["delete", PASSING] -= 1
                 await self._subscribe(PASSING)
-                status, _ = await self.control("report", PASSING, said, claim["token"])
+                status, _ = await self.control("ack", PASSING, said, claim["token"])
             if status != 409:
                 self.world.wrong.append(f"who worked for a deleted subscription is answered {status}")
 
@@ -176,7 +185,7 @@ class Workshop(Client):
         if chance < 0.4:
             said["acks"], acks = acks[:1], acks[:1]
         newer = max(self.generations[name])
-        status, _ = await self.control("report", name, said, token)
+        status, _ = await self.control("ack", name, said, token)
         if status != 200 and not self.resent:
             self.world.marks["work lost"] += 1
             return

@@ -3,7 +3,6 @@
 import asyncio
 import selectors
 from collections.abc import Callable, Coroutine
-from random import Random
 from typing import Any, TypeVar
 from unittest.mock import patch
 
@@ -15,8 +14,6 @@ from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver import driver as driver_module
 from durable_streams_cluster.driver.admission import NodeReplica
 from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.features.subscriptions.webhooks import Webhooks
-from durable_streams_cluster.features.subscriptions.wiring import Subscribing
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.service.local import LocalStreams
@@ -205,12 +202,6 @@ def background_tasks(world: World) -> Jobs:
     return Jobs(
         world.driver.group, world.streams, end_live_reads=world.app.live.end, tasks=[world.driver.run_maintenance]
     )
-
-
-def subscribing(world: World) -> Subscribing:
-    """What its subscriptions take; no webhook may be told."""
-    given = Webhooks(()), world.limits, world.clock, Random(1), world.metrics
-    return Subscribing(world.driver.group, world.streams, *given)
 
 
 async def settle() -> None:

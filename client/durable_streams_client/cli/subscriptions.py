@@ -15,8 +15,8 @@ from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.output import printable, table
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
-from durable_streams_client.subscriptions.subscription import SubscriptionInfo
 from durable_streams_client.subscriptions.worker import Work
+from durable_streams_client.types import SubscriptionInfo
 
 _DESCRIPTION = """\
 Manage subscriptions. A subscription tracks the processed offset of many streams. When there is new data, it wakes a

@@ -14,7 +14,6 @@ It takes the extra ``[webhooks]``.
 """
 
 import asyncio
-import base64
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -26,10 +25,10 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from durable_streams_client.errors import DurableStreamError
-from durable_streams_client.subscriptions.subscription import Claim, claim_of
-from durable_streams_client.transport.control import answer
+from durable_streams_client.subscriptions.claim import Claim
+from durable_streams_client.transport.http.subscriptions import decode_base64url, decode_grant, decode_jwks
 from durable_streams_client.transport.session import HasSession
-from durable_streams_client.types import ControlRequest
+from durable_streams_client.types import CallOptions
 
 WINDOW_S = 300.0
 """What was signed earlier, or later, is refused: nobody can send again what he once heard."""
@@ -66,7 +65,7 @@ class Wake:
 
         ``lease_s``: of the subscription.
         """
-        return claim_of(client.session, self.subscription, self._told, self._told["callback_token"], lease_s)
+        return Claim(client.session, decode_grant(self.subscription, self._told, self._told["callback_token"], lease_s))
 
     @property
     def streams(self) -> tuple[str, ...]:
@@ -111,7 +110,7 @@ class WebhookReceiver:
             raise RejectedWebhook("it has no signature, or one of another time: are the clocks right?")
         key = await self._key(name)
         try:
-            key.verify(_bytes(parts.get("ed25519", "")), moment.encode() + b"." + body)
+            key.verify(decode_base64url(parts.get("ed25519", "")), moment.encode() + b"." + body)
             wake = Wake(json.loads(body))
         except (InvalidSignature, ValueError, LookupError, TypeError):
             raise RejectedWebhook("it was changed on its way, or is of somebody else") from None
@@ -142,26 +141,8 @@ class WebhookReceiver:
     async def _ask(self) -> dict[str, Ed25519PublicKey]:
         if isinstance(self._source, str):
             async with httpx.AsyncClient() as client:
-                told = _json((await client.get(self._source)).raise_for_status())
+                keys = decode_jwks((await client.get(self._source)).raise_for_status().content)
         else:
             session = self._source.session
-            told = answer(await session.transport.control(ControlRequest("keys"), session.timeout()))
-        try:
-            return {
-                each["kid"]: Ed25519PublicKey.from_public_bytes(_bytes(each["x"]))
-                for each in told["keys"]
-                if each.get("crv") == "Ed25519"
-            }
-        except (LookupError, TypeError, ValueError, AttributeError):
-            raise DurableStreamError("these are no keys: is it the URL that SubscriptionInfo.jwks_url has?") from None
-
-
-def _json(answer: httpx.Response) -> Any:
-    try:
-        return answer.json()
-    except ValueError:
-        return None
-
-
-def _bytes(text: str) -> bytes:
-    return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
+            keys = await session.transport.subscriptions.signing_keys(CallOptions(session.timeout()))
+        return {key.id: Ed25519PublicKey.from_public_bytes(key.public_key) for key in keys}

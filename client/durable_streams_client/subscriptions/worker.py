@@ -1,7 +1,4 @@
-"""Work that a worker has: how much of it is done, and that he is heard of.
-
-A worker: does what there is to do in subscriptions, with any number of others, and loses nothing when it dies.
-"""
+"""The worker loop: claims the work of subscriptions, keeps its lease alive and acknowledges progress."""
 
 import asyncio
 import contextlib
@@ -9,10 +6,10 @@ import logging
 import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import SystemRandom
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 from uuid import uuid4
 
 from durable_streams_client._internal.retry import Backoff
@@ -27,53 +24,62 @@ from durable_streams_client.errors import (
     SubscriptionNotFoundError,
     WorkLostError,
 )
+from durable_streams_client.streams.consumer import Follower
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.subscriptions.subscription import Claim, Pending, Subscription, list_subscriptions
+from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import NOW, Offset, Page
+from durable_streams_client.types import NOW, CallOptions, Offset, Page
 
-SAID_S = 1.0
-"""What was done is said so often at least: so much is done again after a crash."""
-HEARD_OF = 3
-"""Heartbeats in a lease."""
+ACK_INTERVAL_S = 1.0
+"""How often a busy worker acknowledges its progress. About this much work is repeated after a crash."""
+HEARTBEATS_PER_LEASE = 3
+POLL_INTERVAL_S = 30.0
+"""How often an idle worker checks for work without a wake event."""
 
 log = logging.getLogger(__name__)
 
 
-class Held:
-    """One claim, until it is given back or lost."""
+class ActiveLease:
+    """A claim in progress: tracks the processed offsets and sends heartbeats until it ends or is lost.
 
-    def __init__(self, session: Session, claim: Claim, reached: dict[str, Offset], max_bytes: int) -> None:
-        """``reached``: how far this worker came in each stream before, though perhaps he could not say so."""
+    Attributes:
+        claim: The claim.
+        remaining: By path, the streams that still have data to process.
+        lost: Set when another worker may hold the lease.
+
+    """
+
+    def __init__(self, session: Session, claim: Claim, progress: dict[str, Offset], max_bytes: int) -> None:
+        """Start the heartbeats. ``progress`` has the offsets that this worker reached earlier, acknowledged or not."""
         self._session = session
         self.claim = claim
-        self._reached = reached
+        self._progress = progress
         self._max_bytes = max_bytes
-        self.left = {each.path: each for each in claim.streams}
-        """By path, where what is to be done begins."""
-        self._unsaid = {path: at for path, at in reached.items() if path in self.left and at > self.left[path].offset}
-        for path, offset in self._unsaid.items():
-            self._go_on(path, offset)
-        self._said_s = self._heard_s = _now()
+        self.remaining = {each.path: each for each in claim.streams}
+        self._unacked = {
+            path: at for path, at in progress.items() if path in self.remaining and at > self.remaining[path].offset
+        }
+        for path, offset in self._unacked.items():
+            self._skip_to(path, offset)
+        self._ack_sent_s = self._renewed_s = _now()
         self.lost = asyncio.Event()
-        """Another worker may have it."""
-        self._beating = asyncio.create_task(self._beat())
+        self._heartbeats = asyncio.create_task(self._send_heartbeats())
 
-    def did(self, path: str, offset: Offset) -> None:
-        """All of a stream before ``offset`` is done."""
-        self._unsaid[path] = self._reached[path] = offset
-        self._go_on(path, offset)
+    def mark_processed(self, path: str, offset: Offset) -> None:
+        """Record that everything before ``offset`` is processed."""
+        self._unacked[path] = self._progress[path] = offset
+        self._skip_to(path, offset)
 
-    def _go_on(self, path: str, offset: Offset) -> None:
-        left = self.left.get(path)
-        if left is not None and offset < left.tail:  # Offsets grow as texts do (PROTOCOL 8).
-            self.left[path] = Pending(path, offset, left.tail)
+    def _skip_to(self, path: str, offset: Offset) -> None:
+        pending = self.remaining.get(path)
+        if pending is not None and offset < pending.tail:  # Offsets sort lexicographically (PROTOCOL 8).
+            self.remaining[path] = replace(pending, offset=offset)
         else:
-            self.left.pop(path, None)
+            self.remaining.pop(path, None)
 
     async def read(self, path: str) -> Page | None:
-        """What is to be done next in a stream; None: nothing, and it is left no more."""
-        stream, offset, page = Stream(self._session, path), self.left[path].offset, None
+        """Return a stream's next page. If there is none, remove the stream from ``remaining``."""
+        stream, offset, page = Stream(self._session, path), self.remaining[path].offset, None
         with contextlib.suppress(StreamNotFoundError):
             try:
                 page = await stream.read(offset, max_bytes=self._max_bytes)
@@ -81,74 +87,62 @@ class Held:
                 page = await stream.read(gone.offset, max_bytes=self._max_bytes) if gone.offset else None
         if page is not None and page.bodies:
             return page
-        self.left.pop(path, None)
+        self.remaining.pop(path, None)
         return None
 
-    async def say_soon(self) -> None:
-        """Say what is done, unless that was said just now. Raises WorkLostError: another worker may have the rest."""
+    async def ack_if_due(self) -> None:
+        """Acknowledge progress, at most once per ``ACK_INTERVAL_S``. Raises WorkLostError."""
         if self.lost.is_set():
-            raise WorkLostError("nothing was heard of this worker for too long")
-        if _now() - self._said_s >= SAID_S:
-            await self.say()
+            raise WorkLostError("the worker's lease has expired")
+        if _now() - self._ack_sent_s >= ACK_INTERVAL_S:
+            await self.ack()
 
-    async def say(self, *, done: bool = False, timeout_s: float | None = None) -> bool:
-        """Say what is done; ``done``: and give back the rest, if there is any. Whether there is more to do then."""
-        said, self._said_s = dict(self._unsaid), _now()
-        begun_s = self._said_s
-        more = await self.claim.ack(said, done=done, timeout_s=timeout_s)
-        self._heard_s = max(self._heard_s, begun_s)
-        self._unsaid = {path: offset for path, offset in self._unsaid.items() if said.get(path) != offset}
+    async def ack(self, *, done: bool = False, timeout_s: float | None = None) -> bool:
+        """Acknowledge progress. With ``done``, end the lease and return whether work is still pending."""
+        sent = dict(self._unacked)
+        sent_s = self._ack_sent_s = _now()
+        more = await self.claim.ack(sent, done=done, timeout_s=timeout_s)
+        self._renewed_s = max(self._renewed_s, sent_s)
+        self._unacked = {path: offset for path, offset in self._unacked.items() if sent.get(path) != offset}
         if done:
             for each in self.claim.streams:
-                self._reached.pop(each.path, None)
+                self._progress.pop(each.path, None)
         return more
 
-    async def _beat(self) -> None:
-        """Say now and then that somebody is at work."""
-        wait_s = every_s = self.claim.lease_s / HEARD_OF
+    async def _send_heartbeats(self) -> None:
+        wait_s = interval_s = self.claim.lease_s / HEARTBEATS_PER_LEASE
         while True:
             await asyncio.sleep(wait_s)
-            wait_s = every_s if await self._is_heard(every_s) else every_s / 10  # By the next node, perhaps.
+            # Retry a failure early: the next attempt may reach another node.
+            wait_s = interval_s if await self._heartbeat(interval_s) else interval_s / 10
 
-    async def _is_heard(self, within_s: float) -> bool:
+    async def _heartbeat(self, timeout_s: float) -> bool:
+        """Send one heartbeat, and return whether the server responded."""
         try:
-            await self.say(timeout_s=within_s)
+            await self.ack(timeout_s=timeout_s)
         except (WorkLostError, SubscriptionNotFoundError):
             self.lost.set()
-            self._beating.cancel()
+            self.stop_heartbeats()
         except DurableStreamError as error:
-            log.warning("nobody hears that work goes on: %s", error)
-            if _now() - self._heard_s >= self.claim.lease_s:
-                self.lost.set()  # The lease has ended, whoever knows of it.
-                self._beating.cancel()
+            log.warning("lease heartbeat failed: %s", error)
+            if _now() - self._renewed_s >= self.claim.lease_s:
+                self.lost.set()  # The lease has expired, even though no server could confirm it.
+                self.stop_heartbeats()
             return False
         return True
 
-    def end(self) -> None:
-        """Nothing more is said."""
-        self._beating.cancel()
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()
-
-
-if TYPE_CHECKING:
-    from durable_streams_client.streams.consumer import Follower
-
-LOOK_S = 30.0
-"""So often it looks for work though nobody has told of any."""
+    def stop_heartbeats(self) -> None:
+        """Stop renewing the lease."""
+        self._heartbeats.cancel()
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """Something new in a stream."""
+    """A page of unprocessed data from one stream."""
 
     subscription: str
     path: str
-    """Of the stream."""
     page: Page
-    """What is new: whole appends."""
     generation: int
     """See ``Claim``."""
 
@@ -165,8 +159,8 @@ class Work:
 Do = Callable[[Work], Awaitable[object]]
 
 
-class _Raised(Exception):
-    """What was to do a piece of work failed. It is no matter of the cluster's, whatever it is."""
+class _HandlerError(Exception):
+    """Wraps an exception from the user's handler, so that it is never retried as a cluster error."""
 
     def __init__(self, error: Exception) -> None:
         super().__init__(str(error))
@@ -174,7 +168,7 @@ class _Raised(Exception):
 
 
 class Worker:
-    """Work, one piece after the other, for ever. What it gave is done when it is asked for the next one.
+    """An async iterator of ``Work``. Requesting the next item marks the previous one as processed.
 
     ::
 
@@ -183,235 +177,242 @@ class Worker:
                 for message in work.json():
                     ...
 
-    ``run`` does the same with several streams at once. An error that leaves the block, or ``break``, gives back the
-    last piece and what follows: another worker is woken. Who dies is noticed when his lease ends. So all is done at
-    least once, and what was done just before may be done again.
+    ``run`` processes several streams concurrently. An exception or ``break`` releases the current item and all later
+    ones to another worker. If a worker crashes, its work is released when its lease expires. Delivery is therefore at
+    least once: the most recent items may be processed again.
     """
 
     def __init__(
-        self, session: Session, wake_stream: str, subscription: str, name: str, max_bytes: int, idle_s: float | None
+        self, session: Session, *, wake_stream: str, subscription: str, name: str, max_bytes: int, idle_s: float | None
     ) -> None:
         """See ``Client.worker``."""
         self._session = session
         self._wake_stream = wake_stream
-        self._only = subscription
+        self._subscription = subscription
+        """Empty if the worker serves every subscription of the wake stream."""
         self.name = name or f"{socket.gethostname()}-{os.getpid()}-{uuid4().hex[:6]}"
-        """What others are told who want the same work."""
+        """The name that other workers see as the lease holder."""
         self._max_bytes = max_bytes
         self._idle_s = idle_s
         self._events: Follower | None = None
-        self._next: asyncio.Task[Page] | None = None
-        self._due: dict[str, str] = {}
-        """Subscriptions that may have something to do, and how a claim of each is called, should it be repeated."""
-        self._reached: dict[str, dict[str, Offset]] = {}
-        """By subscription and path, what was done and could not be said."""
-        self._held: Held | None = None
-        self._given: tuple[str, Offset] | None = None
+        self._next_event: asyncio.Task[Page] | None = None
+        self._candidates: dict[str, str] = {}
+        """Subscriptions that may have work, each with the idempotency key of its next claim."""
+        self._progress: dict[str, dict[str, Offset]] = {}
+        """By subscription and path, the processed offsets that may not be acknowledged yet."""
+        self._lease: ActiveLease | None = None
+        self._yielded: tuple[str, Offset] | None = None
+        """The path and end offset of the item that the caller is processing."""
         self._backoff = Backoff(SystemRandom().random)
         self._entered = False
 
     def __aiter__(self) -> Self:
-        self._given = None  # Whoever begins anew did not come to the end of the last piece.
+        self._yielded = None  # A new loop means that the caller did not finish the previous item.
         return self
 
     async def __anext__(self) -> Work:
-        if self._given is not None and self._held is not None:
-            self._held.did(*self._given)
-        self._given = None
+        if self._yielded is not None and self._lease is not None:
+            self._lease.mark_processed(*self._yielded)
+        self._yielded = None
         while True:
-            async with self._patiently():
-                held = self._held or await self._find()
-                if held is None:
+            async with self._retrying():
+                lease = self._lease or await self._acquire()
+                if lease is None:
                     break
-                work = await self._advance(held)
+                work = await self._next_work(lease)
                 if work is not None:
                     return work
         raise StopAsyncIteration
 
-    async def _advance(self, held: Held) -> Work | None:
-        """The next piece; None: there is none, and the claim was given back."""
-        while held.left:
-            path = next(iter(held.left))
-            page = await held.read(path)
+    async def _next_work(self, lease: ActiveLease) -> Work | None:
+        """Return the next item, or end the lease if there is none."""
+        while lease.remaining:
+            path = next(iter(lease.remaining))
+            page = await lease.read(path)
             if page is not None:
-                await held.say_soon()
-                self._given = path, page.next_offset
-                return Work(held.claim.subscription, path, page, held.claim.generation)
-        await self._finish(held)
+                await lease.ack_if_due()
+                self._yielded = path, page.next_offset
+                return Work(lease.claim.subscription, path, page, lease.claim.generation)
+        await self._finish(lease)
         return None
 
     async def run(self, do: Do, *, at_a_time: int = 10) -> None:
-        """Have ``do`` called with each piece of work, of up to so many streams at once; of one stream in its order.
+        """Call ``do`` with each item, in order within a stream, and for up to ``at_a_time`` streams concurrently.
 
-        Returns when there was nothing for ``idle_s``. What ``do`` raises ends it, and is raised. Where another worker
-        may have the work meanwhile, calls that are under way are cancelled.
+        Returns after ``idle_s`` without work. An exception from ``do`` stops the worker and propagates. If the lease
+        is lost, calls in flight are cancelled.
         """
         try:
             while True:
-                async with self._patiently():
-                    held = self._held or await self._find()
-                    if held is None:
+                async with self._retrying():
+                    lease = self._lease or await self._acquire()
+                    if lease is None:
                         return
-                    await self._do_all(held, do, at_a_time)
-                    await self._finish(held)
-        except _Raised as raised:
-            raise raised.error from None
+                    await self._process_all(lease, do, at_a_time)
+                    await self._finish(lease)
+        except _HandlerError as wrapper:
+            raise wrapper.error from None
 
-    async def _do_all(self, held: Held, do: Do, at_a_time: int) -> None:
-        places = asyncio.Semaphore(at_a_time)
+    async def _process_all(self, lease: ActiveLease, do: Do, at_a_time: int) -> None:
+        slots = asyncio.Semaphore(at_a_time)
 
-        async def do_stream(path: str) -> None:
-            async with places:
-                while path in held.left and (page := await held.read(path)) is not None:
+        async def process(path: str) -> None:
+            async with slots:
+                while path in lease.remaining and (page := await lease.read(path)) is not None:
                     try:
-                        await do(Work(held.claim.subscription, path, page, held.claim.generation))
+                        await do(Work(lease.claim.subscription, path, page, lease.claim.generation))
                     except Exception as error:
-                        raise _Raised(error) from error
-                    held.did(path, page.next_offset)
-                    await held.say_soon()
+                        raise _HandlerError(error) from error
+                    lease.mark_processed(path, page.next_offset)
+                    await lease.ack_if_due()
 
-        doing = [asyncio.ensure_future(do_stream(path)) for path in held.left]
-        lost: asyncio.Future[Any] = asyncio.ensure_future(held.lost.wait())
-        all_done: asyncio.Future[Any] = asyncio.gather(*doing)
+        processing = [asyncio.ensure_future(process(path)) for path in lease.remaining]
+        lost: asyncio.Future[Any] = asyncio.ensure_future(lease.lost.wait())
+        all_done: asyncio.Future[Any] = asyncio.gather(*processing)
         try:
             await asyncio.wait([all_done, lost], return_when=asyncio.FIRST_COMPLETED)
             if not all_done.done():
-                raise WorkLostError("nothing was heard of this worker for too long")
+                raise WorkLostError("the worker's lease has expired")
             all_done.result()
         finally:
-            ending = [*doing, lost]
-            for each in ending:
+            tasks = [*processing, lost]
+            for each in tasks:
                 each.cancel()
-            await asyncio.wait(ending)
+            await asyncio.wait(tasks)
             if all_done.done() and not all_done.cancelled():
                 all_done.exception()
 
-    async def _finish(self, held: Held) -> None:
-        """All of it is done."""
-        if await held.say(done=True):
-            self._due.setdefault(held.claim.subscription, uuid4().hex)
-        self._let_go()
+    async def _finish(self, lease: ActiveLease) -> None:
+        if await lease.ack(done=True):
+            self._add_candidate(lease.claim.subscription)
+        self._drop_lease()
 
-    def _let_go(self) -> None:
-        if self._held is not None:
-            self._held.end()
-        self._held = self._given = None
+    def _drop_lease(self) -> None:
+        if self._lease is not None:
+            self._lease.stop_heartbeats()
+        self._lease = self._yielded = None
 
     @contextlib.asynccontextmanager
-    async def _patiently(self) -> AsyncIterator[None]:
-        """What the cluster cannot do now, it can later."""
+    async def _retrying(self) -> AsyncIterator[None]:
+        """Suppress a lost lease or, after a backoff, a transient error, so that the enclosing loop retries."""
         try:
             yield
         except (WorkLostError, SubscriptionNotFoundError) as error:
-            if self._held is None:
+            if self._lease is None:
                 raise
-            log.warning("%s goes on without what it had: %s", self.name, error)
-            self._let_go()
+            log.warning("worker %s lost its lease: %s", self.name, error)
+            self._drop_lease()
         except DurableStreamError as error:
             if not (error.retryable or error.maybe_applied):
                 raise
             wait_s = self._backoff.wait_s(getattr(error, "retry_after_s", 0.0))
-            log.warning("%s waits for the cluster: %s", self.name, error)
+            log.warning("worker %s is waiting for the cluster: %s", self.name, error)
             await asyncio.sleep(wait_s)
         else:
             self._backoff.reset()
 
     # ---------------------------------------------------------------------------------------------------- finding work
 
-    async def _find(self) -> Held | None:
-        """Wait until there is something to do; None: for too long there was nothing."""
+    async def _acquire(self) -> ActiveLease | None:
+        """Wait for work and claim it. Return None after ``idle_s`` without any."""
         if not self._entered:
-            raise RuntimeError("use it in a block, which gives back what is not done: async with ... as worker")
+            raise RuntimeError("use `async with ... as worker`, which releases unfinished work on exit")
         if self._events is None:
-            await self._listen()
-        loop = asyncio.get_running_loop()
-        begun_s = loop.time()
+            self._events = await self._follow_wake_stream()
+        started_s = _now()
         while True:
-            while self._due:
-                name, by = next(iter(self._due.items()))
-                if (claim := await self._claim(name, by)) is not None:
-                    reached = self._reached.setdefault(name, {})
-                    self._held = Held(self._session, claim, reached, self._max_bytes)
-                    return self._held
-            wait_s = LOOK_S if self._idle_s is None else min(LOOK_S, begun_s + self._idle_s - loop.time())
+            while self._candidates:
+                name, idempotency_key = next(iter(self._candidates.items()))
+                if (claim := await self._claim(name, idempotency_key)) is not None:
+                    progress = self._progress.setdefault(name, {})
+                    self._lease = ActiveLease(self._session, claim, progress, self._max_bytes)
+                    return self._lease
+            wait_s = (
+                POLL_INTERVAL_S if self._idle_s is None else min(POLL_INTERVAL_S, started_s + self._idle_s - _now())
+            )
             if wait_s <= 0:
                 return None
-            if not await self._hear(wait_s) and self._only:  # Of many it is told again, which costs less than to ask.
-                await self._look()
+            # With many subscriptions, waiting for the server to repeat its events is cheaper than listing them.
+            if not await self._wait_for_event(self._events, wait_s) and self._subscription:
+                await self._poll()
 
-    async def _claim(self, name: str, by: str) -> Claim | None:
+    async def _claim(self, name: str, idempotency_key: str) -> Claim | None:
+        options = CallOptions(self._session.timeout(), idempotency_key=idempotency_key)
         try:
-            claim = await Subscription(self._session, name).claim(self.name, by=by)
+            claim = Claim(self._session, await self._session.transport.subscriptions.claim(name, self.name, options))
         except (NoWorkError, ClaimedError):
             claim = None
         except SubscriptionNotFoundError:
-            if self._only:
+            if self._subscription:
                 raise
             claim = None
-        # Only now: whoever was not answered asks again, and is told that it is his.
-        self._due.pop(name, None)
+        # Keep the key until there is a response: a retry with it receives the lease that the first attempt acquired.
+        self._candidates.pop(name, None)
         return claim
 
-    async def _listen(self) -> None:
-        """Hear of work from now on."""
+    def _add_candidate(self, name: str) -> None:
+        self._candidates.setdefault(name, uuid4().hex)
+
+    async def _follow_wake_stream(self) -> Follower:
+        """Poll for existing work, and return a follower of all wake events since before the poll."""
         if not self._wake_stream:
-            info = await Subscription(self._session, self._only).read()
+            options = CallOptions(self._session.timeout())
+            info = await self._session.transport.subscriptions.get(self._subscription, options)
             if info.wake_stream is None:
-                raise ValueError(f"nobody claims the work of {self._only!r}: a webhook is told of it")
+                raise ValueError(f"cannot claim work from {self._subscription!r}: it is a webhook subscription")
             self._wake_stream = info.wake_stream
         stream = Stream(self._session, self._wake_stream)
-        begin = (await stream.read(NOW)).next_offset
-        await self._look()
-        self._events = stream.follow(begin)
+        tail = (await stream.read(NOW)).next_offset
+        await self._poll()
+        return stream.follow(tail)
 
-    async def _hear(self, wait_s: float) -> bool:
-        """Whether the wake stream tells of work within that time."""
-        assert self._events is not None
-        if self._next is None:
-            self._next = asyncio.ensure_future(anext(self._events))
-        if not (await asyncio.wait({self._next}, timeout=wait_s))[0]:
+    async def _wait_for_event(self, events: Follower, timeout_s: float) -> bool:
+        """Add the subscriptions of the next wake events to the candidates. Return False on timeout."""
+        if self._next_event is None:
+            self._next_event = asyncio.ensure_future(anext(events))
+        if not (await asyncio.wait({self._next_event}, timeout=timeout_s))[0]:
             return False
-        heard, self._next = self._next, None
+        received, self._next_event = self._next_event, None
         try:
-            page = heard.result()
-        except (RetentionGoneError, StreamNotFoundError):  # What it told is not there any more, or another one is.
-            self._events = None
-            await self._listen()
+            page = received.result()
+        except (RetentionGoneError, StreamNotFoundError):  # The events expired, or the wake stream was replaced.
+            self._events = None  # If the next line fails, `_acquire` repeats it.
+            self._events = await self._follow_wake_stream()
             return True
         except StopAsyncIteration:
-            raise StreamClosedError(f"{self._wake_stream!r} is closed: nobody tells of work any more") from None
+            raise StreamClosedError(f"the wake stream {self._wake_stream!r} is closed") from None
         for event in page.json():
             name = event.get("subscription_id") if isinstance(event, dict) else None
-            if isinstance(name, str) and self._only in ("", name):
-                self._due.setdefault(name, uuid4().hex)
+            if isinstance(name, str) and self._subscription in ("", name):
+                self._add_candidate(name)
         return True
 
-    async def _look(self) -> None:
-        """What there is to do though no event tells of it: it may have been told to one who died."""
-        if self._only:
-            self._due.setdefault(self._only, uuid4().hex)
+    async def _poll(self) -> None:
+        """Find work without a wake event. The event may have gone to a worker that crashed."""
+        if self._subscription:
+            self._add_candidate(self._subscription)
             return
-        with contextlib.suppress(SubscriptionError):  # Other servers know no list; their events are told again.
-            for each in await list_subscriptions(self._session):
+        with contextlib.suppress(SubscriptionError):  # Other servers cannot list subscriptions; they repeat events.
+            for each in await self._session.transport.subscriptions.list_all(CallOptions(self._session.timeout())):
                 if each.wake_stream == self._wake_stream and each.pending:
-                    self._due.setdefault(each.id, uuid4().hex)
+                    self._add_candidate(each.id)
 
-    # ------------------------------------------------------------------------------------------------------------ ends
+    # -------------------------------------------------------------------------------------------------------- shutdown
 
     async def aclose(self) -> None:
-        """Give back what is not done."""
-        held, self._entered = self._held, False
-        self._let_go()
-        if self._next is not None:
-            self._next.cancel()
-            await asyncio.wait({self._next})
-            self._next = None
+        """Acknowledge the processed work and release the rest."""
+        lease, self._entered = self._lease, False
+        self._drop_lease()
+        if self._next_event is not None:
+            self._next_event.cancel()
+            await asyncio.wait({self._next_event})
+            self._next_event = None
         if self._events is not None:
             await self._events.aclose()
             self._events = None
-        if held is not None:
+        if lease is not None:
             with contextlib.suppress(WorkLostError, SubscriptionNotFoundError):
-                await held.say(done=True)
+                await lease.ack(done=True)
 
     async def __aenter__(self) -> Self:
         self._entered = True
@@ -425,4 +426,8 @@ class Worker:
         except DurableStreamError as failure:
             if error is None:
                 raise
-            log.warning("%s could not give back its work: others get it when its lease ends: %s", self.name, failure)
+            log.warning("worker %s failed to release its lease, which will expire: %s", self.name, failure)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,24 +1,73 @@
-"""How a client reaches a cluster: the port that gRPC (``grpc_transport``) and HTTP (``http_transport``) implement."""
+"""The interface between the SDK and a cluster, which the ``grpc`` and ``http`` packages implement."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable
+from collections.abc import AsyncGenerator, Awaitable, Sequence
 from typing import Protocol
 
 from durable_streams_client.types import (
     AppendRequest,
     AppendResult,
-    ControlReply,
-    ControlRequest,
+    CallOptions,
     CreateRequest,
     CreateResult,
     HeadResult,
+    LeaseGrant,
+    LeaseRef,
     ListedStream,
     Offset,
     Page,
+    SigningKey,
+    StreamAck,
+    SubscriptionInfo,
+    SubscriptionSpec,
 )
 
 DEFAULT_TARGET = "127.0.0.1:4438"
 """The gRPC address of a local node with default settings."""
+
+
+class SubscriptionTransport(Protocol):
+    """Subscription operations (PROTOCOL 6, 7). ``Subscription`` and ``Claim`` document their errors."""
+
+    async def create(self, name: str, spec: SubscriptionSpec, options: CallOptions) -> tuple[SubscriptionInfo, bool]:
+        """Create a subscription or confirm it. Return it, and whether it is new."""
+        ...
+
+    async def get(self, name: str, options: CallOptions) -> SubscriptionInfo:
+        """Return a subscription with its streams."""
+        ...
+
+    async def list_all(self, options: CallOptions) -> list[SubscriptionInfo]:
+        """Return the subscriptions that the caller may read, sorted by name."""
+        ...
+
+    async def delete(self, name: str, options: CallOptions) -> None:
+        """Delete a subscription if it exists."""
+        ...
+
+    async def link(self, name: str, paths: Sequence[str], options: CallOptions) -> None:
+        """Link streams explicitly."""
+        ...
+
+    async def unlink(self, name: str, paths: Sequence[str], options: CallOptions) -> None:
+        """Remove explicit links."""
+        ...
+
+    async def claim(self, name: str, worker: str, options: CallOptions) -> LeaseGrant:
+        """Acquire the lease on the pending work."""
+        ...
+
+    async def ack(self, lease: LeaseRef, acks: Sequence[StreamAck], options: CallOptions, *, done: bool) -> bool:
+        """Acknowledge offsets, and renew or end the lease. Return whether it ended with work still pending."""
+        ...
+
+    async def release(self, lease: LeaseRef, options: CallOptions) -> None:
+        """End the lease without acknowledging anything."""
+        ...
+
+    async def signing_keys(self, options: CallOptions) -> list[SigningKey]:
+        """Return the keys that verify webhook signatures."""
+        ...
 
 
 class Transport(Protocol):
@@ -27,6 +76,11 @@ class Transport(Protocol):
     What certainly did not happen is tried again, at another node perhaps, and so is what may be done twice without
     harm; both for as long as ``timeout_s`` (seconds). Each call raises DurableStreamError.
     """
+
+    @property
+    def subscriptions(self) -> SubscriptionTransport:
+        """The subscription operations."""
+        ...
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         """Append, close, or both, without waiting. Appends leave in the order of these calls."""
@@ -46,10 +100,6 @@ class Transport(Protocol):
 
     async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> list[ListedStream]:
         """At most ``limit`` streams whose path begins with ``prefix``, beginning behind ``after``."""
-        ...
-
-    async def control(self, request: ControlRequest, timeout_s: float) -> ControlReply:
-        """Ask something of subscriptions; what they refuse is a reply, too."""
         ...
 
     async def read(self, path: str, offset: Offset, max_bytes: int, timeout_s: float) -> Page:

@@ -117,41 +117,6 @@ class Described(msgspec.Struct, frozen=True):
         return is_json(self.content_type)
 
 
-class Control(msgspec.Struct, frozen=True):
-    """What is asked of subscriptions (PROTOCOL 6, 7)."""
-
-    operation: str
-    """See ``runtime.control``."""
-    subscription: str
-    body: bytes
-    """JSON, as the protocol has it over HTTP."""
-    token: str
-    """Of a worker, as he was told it with his work."""
-    url: str
-    """What URLs of streams begin with for who asks: ``https://HOST/v1/stream``."""
-    may: tuple[str, ...]
-    """What he was granted (``auth.scopes``)."""
-    owner: str | None
-    """Whose a subscription is that he makes."""
-    by: str
-    """Names this request at random: it may come again."""
-
-
-class Controlled(msgspec.Struct, frozen=True):
-    """What is answered: a status of HTTP, and JSON."""
-
-    status: int
-    body: bytes
-
-
-class Controls(Protocol):
-    """Subscriptions, here or elsewhere."""
-
-    async def control(self, asked: Control) -> Controlled:
-        """Do it. May raise ``ClusterError``."""
-        ...
-
-
 class Watch(Protocol):
     """Told when one stream moves. Register first, then read: no wake falls between.
 

@@ -11,7 +11,8 @@ from typing import Generic, TypeVar
 
 from google.protobuf.descriptor import ServiceDescriptor
 
-from durable_streams_cluster.api.interface import Controls, Streams
+from durable_streams_client.transport.grpc.transport import GrpcTransport
+from durable_streams_cluster.api.interface import Streams
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
@@ -55,11 +56,15 @@ class NodeContext(Context[Config, LocalStreams]):
     """Dependencies of a feature on a node that has joined its cluster."""
 
     group: GroupHandle
+    base_url: Callable[[], str]
+    """Returns the URL prefix of streams on this node, or an empty string if it is unknown."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class GatewayContext(Context[GatewayConfig, RemoteStreams]):
     """Dependencies of a feature on a standalone gateway, which has no replica."""
+
+    transport: GrpcTransport
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,7 +73,6 @@ class Contribution:
 
     Attributes:
         http: Factories of HTTP sub-APIs and read views.
-        controls: The handler of the ``Control`` RPC. Nodes only.
         rpc_handlers: Handlers of the methods of ``Feature.grpc_services``. Nodes only.
         topics: Handlers of broadcast messages from other processes, by topic prefix.
         tasks: Coroutine functions that run from startup until they are cancelled. An exception stops a node.
@@ -79,7 +83,6 @@ class Contribution:
     """
 
     http: Sequence[HttpExtension] = ()
-    controls: Controls | None = None
     rpc_handlers: RpcHandlers = field(default_factory=dict)
     topics: Mapping[str, Callable[[str, bytes], object]] = field(default_factory=dict)
     tasks: Sequence[Task] = ()

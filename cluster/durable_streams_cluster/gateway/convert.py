@@ -7,7 +7,7 @@ import math
 from itertools import accumulate
 
 from durable_streams_client import errors, types
-from durable_streams_cluster.api.interface import BadOffset, Control, Described, OffsetGone, Page, ReadRejected
+from durable_streams_cluster.api.interface import BadOffset, Described, OffsetGone, Page, ReadRejected
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded, StorageFull, Unavailable
 from durable_streams_cluster.streams import offsets
@@ -221,17 +221,4 @@ def described_of(path: str, found: types.HeadResult | types.ListedStream) -> Des
         found.closed,
         found.ttl_s,
         found.expires_at_ms,
-    )
-
-
-def control_of(asked: Control) -> types.ControlRequest:
-    """To the SDK."""
-    return types.ControlRequest(
-        asked.operation,
-        asked.subscription,
-        asked.body,
-        asked.token,
-        asked.url,
-        asked.by,
-        types.Asker(asked.may, asked.owner or ""),
     )

@@ -13,7 +13,7 @@ from typing import Any
 from durable_streams_client import errors, types
 from durable_streams_client.transport.base import Transport
 from durable_streams_cluster.api.future import Answer, Told
-from durable_streams_cluster.api.interface import Control, Controlled, Described, From, Page, ReadRejected
+from durable_streams_cluster.api.interface import Described, From, Page, ReadRejected
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded
 from durable_streams_cluster.common.limits import Limits
@@ -39,7 +39,7 @@ _Read = asyncio.Task[Page | ReadRejected]
 
 
 class RemoteStreams:
-    """See ``api.Streams`` and ``api.Controls``."""
+    """See ``api.Streams``."""
 
     def __init__(self, transport: Transport, limits: Limits) -> None:
         self._transport = transport
@@ -123,14 +123,6 @@ class RemoteStreams:
             return convert.described_of(path, await self._transport.head(path, self._timeout_s))
         except errors.DurableStreamError as error:
             return convert.undescribed_of(error)
-
-    async def control(self, asked: Control) -> Controlled:
-        """See ``api.Controls``."""
-        try:
-            told = await self._transport.control(convert.control_of(asked), self._timeout_s)
-        except errors.DurableStreamError as error:
-            raise convert.unasked_of(error) from error
-        return Controlled(told.status, told.body)
 
     async def list_streams(self, prefix: str, after: str, limit: int) -> list[Described]:
         """See ``api.Streams``."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import Answer
-from durable_streams_cluster.api.interface import Control, Controls, Described, Page, Streams, type_of_fork
+from durable_streams_cluster.api.interface import Described, Page, Streams, type_of_fork
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import Unavailable
@@ -43,9 +43,6 @@ class StreamsBackend:
 
     streams: Streams
     topology: TopologyPublisher
-    controls: Controls | None
-    streams_url: Callable[[], str]
-    """Return the URL prefix of streams on this node."""
 
 
 class StreamsHandlers:
@@ -139,23 +136,6 @@ class StreamsHandlers:
             await sharing.run(read, write)
         finally:
             del self._sharing[sharing]
-
-    async def control(self, caller: Caller, request: pb.ControlRequest) -> pb.ControlReply:
-        """See streams.proto."""
-        who = await caller.asks(len(request.body))
-        backend = self._joined
-        if backend.controls is None:
-            raise Unavailable("subscriptions are not enabled on this node")
-        for_other = who.grants.is_gateway and request.HasField("asker")
-        url = request.url if request.url and who.grants.is_gateway else backend.streams_url()
-        may = tuple(request.asker.may) if for_other else who.grants.texts
-        told = await backend.controls.control(
-            Control(
-                *(request.operation, request.subscription, request.body, request.token, url),
-                *(may, who.owner(request.asker.owner), request.by),
-            )
-        )
-        return pb.ControlReply(status=told.status, body=told.body)
 
     async def list_streams(self, caller: Caller, request: pb.ListRequest) -> pb.ListReply:
         """See streams.proto."""

@@ -19,9 +19,7 @@ MOST_BYTES = "ds-max-append-bytes"
 TRACE_PARENT = "traceparent"
 """Metadata of Create, Append and Delete: of which trace the call is part."""
 
-LARGE = frozenset(
-    f"/{pb.DESCRIPTOR.services_by_name['Streams'].full_name}/{name}" for name in ("Read", "List", "Control")
-)
+LARGE = frozenset(f"/{pb.DESCRIPTOR.services_by_name['Streams'].full_name}/{name}" for name in ("Read", "List"))
 """What is answered with more than a packet."""
 
 
@@ -49,9 +47,6 @@ class _Service(StreamsServicer):
 
     async def List(self, request: pb.ListRequest, context: Context) -> pb.ListReply:  # noqa: N802
         return await self._runner.run("List", context, lambda caller: self._handlers.list_streams(caller, request))
-
-    async def Control(self, request: pb.ControlRequest, context: Context) -> pb.ControlReply:  # noqa: N802
-        return await self._runner.run("Control", context, lambda caller: self._handlers.control(caller, request))
 
     async def Read(self, request: pb.ReadRequest, context: Context) -> pb.Page:  # noqa: N802
         return await self._runner.run("Read", context, lambda caller: self._handlers.read(caller, request))

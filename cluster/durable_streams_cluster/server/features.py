@@ -24,7 +24,6 @@ class FeatureSet:
     def __init__(self, contributions: Iterable[Contribution]) -> None:
         parts = self._parts = tuple(contributions)
         self.http = [extension for part in parts for extension in part.http]
-        self.controls = next((part.controls for part in parts if part.controls is not None), None)
         self.rpc_handlers = {name: handler for part in parts for name, handler in part.rpc_handlers.items()}
         self.tasks = [task for part in parts for task in part.tasks]
         self.leader_tasks = [task for part in parts for task in part.leader_tasks]

@@ -158,7 +158,13 @@ class Gateway:
         words = self._words = SharedWords(transport)
         features = self._features = build_gateway_features(
             GatewayContext(
-                config=config, streams=streams, clock=clock, rng=SystemRandom(), metrics=self.metrics, publish=words.say
+                config=config,
+                transport=transport,
+                streams=streams,
+                clock=clock,
+                rng=SystemRandom(),
+                metrics=self.metrics,
+                publish=words.say,
             )
         )
         app = self.app = GatewayApp(

@@ -165,6 +165,7 @@ class NodeServices(Generic[F]):
                 config=config,
                 streams=streams,
                 group=driver.group,
+                base_url=lambda: streams_url(self.frontend),
                 clock=clock,
                 rng=rng,
                 metrics=metrics,
@@ -191,7 +192,7 @@ class NodeServices(Generic[F]):
             public_url=config.public_url,
             extensions=features.http,
         )
-        frontend = self.frontend = create_frontend(app)
+        self.frontend: F = create_frontend(app)
         self.grpc_backend = StreamsBackend(
             streams=streams,
             topology=TopologyPublisher(
@@ -200,8 +201,6 @@ class NodeServices(Generic[F]):
                 driver=driver,
                 peer_client_addresses=lambda: endpoint.transport.clients if endpoint is not None else {},
             ),
-            controls=features.controls,
-            streams_url=partial(streams_url, frontend),
         )
 
         status = StatusReporter(

@@ -16,6 +16,7 @@ of many fails, the Error is its reply.
 """
 
 from collections import abc as _abc
+from google.protobuf import any_pb2 as _any_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
@@ -30,105 +31,6 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
-
-@_typing.final
-class ControlRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    OPERATION_FIELD_NUMBER: _builtins.int
-    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
-    BODY_FIELD_NUMBER: _builtins.int
-    TOKEN_FIELD_NUMBER: _builtins.int
-    URL_FIELD_NUMBER: _builtins.int
-    BY_FIELD_NUMBER: _builtins.int
-    ASKER_FIELD_NUMBER: _builtins.int
-    operation: _builtins.str
-    """create, read, delete, list; link and unlink streams by name; claim, report (callback and ack), release; keys."""
-    subscription: _builtins.str
-    body: _builtins.bytes
-    """JSON. To link and unlink: {"streams": [...]}."""
-    token: _builtins.str
-    """Of a worker: what it was told with its work. Beside it, this call shows who makes it, as every other one."""
-    url: _builtins.str
-    """Of gateways: what URLs of streams begin with for whoever is to call back, such as https://HOST/v1/stream; empty: as the
-    node says.
-    """
-    by: _builtins.str
-    """Chosen at random, and the same when this is asked again: so a worker is not told that somebody else, he himself, has
-    claimed it.
-    """
-    @_builtins.property
-    def asker(self) -> Global___Asker:
-        """For whom a gateway asks; absent: for itself. Of others it does not count."""
-
-    def __init__(
-        self,
-        *,
-        operation: _builtins.str = ...,
-        subscription: _builtins.str = ...,
-        body: _builtins.bytes = ...,
-        token: _builtins.str = ...,
-        url: _builtins.str = ...,
-        by: _builtins.str = ...,
-        asker: Global___Asker | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["asker", b"asker"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asker", b"asker", "body", b"body", "by", b"by", "operation", b"operation", "subscription", b"subscription", "token", b"token", "url", b"url"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ControlRequest: _TypeAlias = ControlRequest  # noqa: Y015
-
-@_typing.final
-class Asker(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    MAY_FIELD_NUMBER: _builtins.int
-    OWNER_FIELD_NUMBER: _builtins.int
-    owner: _builtins.str
-    """Whose a subscription is that he makes."""
-    @_builtins.property
-    def may(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What he was granted, as in a token's scope."""
-
-    def __init__(
-        self,
-        *,
-        may: _abc.Iterable[_builtins.str] | None = ...,
-        owner: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["may", b"may", "owner", b"owner"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Asker: _TypeAlias = Asker  # noqa: Y015
-
-@_typing.final
-class ControlReply(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    STATUS_FIELD_NUMBER: _builtins.int
-    BODY_FIELD_NUMBER: _builtins.int
-    status: _builtins.int
-    """Of HTTP."""
-    body: _builtins.bytes
-    """JSON, or nothing."""
-    def __init__(
-        self,
-        *,
-        status: _builtins.int = ...,
-        body: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "status", b"status"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ControlReply: _TypeAlias = ControlReply  # noqa: Y015
 
 @_typing.final
 class Said(_message.Message):
@@ -1026,6 +928,8 @@ class Error(_message.Message):
         """Nobody knows who asks: no token came, or one that is not believed."""
         PERMISSION_DENIED: Error._Code.ValueType  # 24
         """Who asks may not do that, be there a stream or not."""
+        FAILED_PRECONDITION: Error._Code.ValueType  # 25
+        """The request conflicts with the current state, as `detail` describes. The Streams service does not use this code."""
 
     class Code(_Code, metaclass=_CodeEnumTypeWrapper): ...
     CODE_UNSPECIFIED: Error.Code.ValueType  # 0
@@ -1079,6 +983,8 @@ class Error(_message.Message):
     """Nobody knows who asks: no token came, or one that is not believed."""
     PERMISSION_DENIED: Error.Code.ValueType  # 24
     """Who asks may not do that, be there a stream or not."""
+    FAILED_PRECONDITION: Error.Code.ValueType  # 25
+    """The request conflicts with the current state, as `detail` describes. The Streams service does not use this code."""
 
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
@@ -1094,6 +1000,7 @@ class Error(_message.Message):
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
     STREAM_SEQ_FIELD_NUMBER: _builtins.int
     MOST_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
     code: Global___Error.Code.ValueType
     message: _builtins.str
     """For people; it says what to do where that is not plain."""
@@ -1111,6 +1018,10 @@ class Error(_message.Message):
     retry_after_ms: _builtins.int
     stream_seq: _builtins.bytes
     most: _builtins.int
+    @_builtins.property
+    def detail(self) -> _any_pb2.Any:
+        """The typed error of another service, such as a SubscriptionError."""
+
     def __init__(
         self,
         *,
@@ -1128,10 +1039,11 @@ class Error(_message.Message):
         retry_after_ms: _builtins.int = ...,
         stream_seq: _builtins.bytes = ...,
         most: _builtins.int = ...,
+        detail: _any_pb2.Any | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "content_type", b"content_type", "epoch", b"epoch", "expected_seq", b"expected_seq", "field", b"field", "max_bytes", b"max_bytes", "maybe_applied", b"maybe_applied", "message", b"message", "most", b"most", "offset", b"offset", "received_seq", b"received_seq", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "stream_seq", b"stream_seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "content_type", b"content_type", "detail", b"detail", "epoch", b"epoch", "expected_seq", b"expected_seq", "field", b"field", "max_bytes", b"max_bytes", "maybe_applied", b"maybe_applied", "message", b"message", "most", b"most", "offset", b"offset", "received_seq", b"received_seq", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "stream_seq", b"stream_seq"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -84,11 +84,6 @@ class StreamsStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.Said.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.Said.FromString,
                 _registered_method=True)
-        self.Control = channel.unary_unary(
-                '/durable_streams.v1.Streams/Control',
-                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ControlRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ControlReply.FromString,
-                _registered_method=True)
 
 
 class StreamsServicer(object):
@@ -174,14 +169,6 @@ class StreamsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Control(self, request, context):
-        """Subscriptions: durable cursors that wake workers (PROTOCOL 6, 7). The documents are those of the protocol over HTTP,
-        and so are the statuses and errors; what this node cannot do now ends as every other call.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_StreamsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -234,11 +221,6 @@ def add_StreamsServicer_to_server(servicer, server):
                     servicer.Share,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.Said.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.Said.SerializeToString,
-            ),
-            'Control': grpc.unary_unary_rpc_method_handler(
-                    servicer.Control,
-                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ControlRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ControlReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -511,33 +493,6 @@ class Streams(object):
             '/durable_streams.v1.Streams/Share',
             durable__streams__proto_dot_v1_dot_streams__pb2.Said.SerializeToString,
             durable__streams__proto_dot_v1_dot_streams__pb2.Said.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Control(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/durable_streams.v1.Streams/Control',
-            durable__streams__proto_dot_v1_dot_streams__pb2.ControlRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_streams__pb2.ControlReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -77,10 +77,6 @@ class StreamsStub:
     """For gateways: what is said beside the log, of who is at which document. Each message is told to all others, at once
     and never again. Nobody answers: what is lost is said anew by who said it.
     """
-    Control: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ControlRequest, _streams_pb2.ControlReply]
-    """Subscriptions: durable cursors that wake workers (PROTOCOL 6, 7). The documents are those of the protocol over HTTP,
-    and so are the statuses and errors; what this node cannot do now ends as every other call.
-    """
 
 @_typing.type_check_only
 class StreamsAsyncStub(StreamsStub):
@@ -118,10 +114,6 @@ class StreamsAsyncStub(StreamsStub):
     Share: _aio.StreamStreamMultiCallable[_streams_pb2.Said, _streams_pb2.Said]  # type: ignore[assignment]
     """For gateways: what is said beside the log, of who is at which document. Each message is told to all others, at once
     and never again. Nobody answers: what is lost is said anew by who said it.
-    """
-    Control: _aio.UnaryUnaryMultiCallable[_streams_pb2.ControlRequest, _streams_pb2.ControlReply]  # type: ignore[assignment]
-    """Subscriptions: durable cursors that wake workers (PROTOCOL 6, 7). The documents are those of the protocol over HTTP,
-    and so are the statuses and errors; what this node cannot do now ends as every other call.
     """
 
 class StreamsServicer(metaclass=_abc_1.ABCMeta):
@@ -217,16 +209,6 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_streams_pb2.Said], _abc.AsyncIterator[_streams_pb2.Said]]:
         """For gateways: what is said beside the log, of who is at which document. Each message is told to all others, at once
         and never again. Nobody answers: what is lost is said anew by who said it.
-        """
-
-    @_abc_1.abstractmethod
-    def Control(
-        self,
-        request: _streams_pb2.ControlRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_streams_pb2.ControlReply, _abc.Awaitable[_streams_pb2.ControlReply]]:
-        """Subscriptions: durable cursors that wake workers (PROTOCOL 6, 7). The documents are those of the protocol over HTTP,
-        and so are the statuses and errors; what this node cannot do now ends as every other call.
         """
 
 def add_StreamsServicer_to_server(servicer: StreamsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 
-from durable_streams_client import Client, Work, Worker, sync
+from durable_streams_client import Claim, Client, Work, Worker, sync
 from durable_streams_client import errors as e
 from durable_streams_client.subscriptions.webhooks import RejectedWebhook, WebhookReceiver
 from tests.support.fake_webhook import hooks, response
@@ -248,8 +248,8 @@ def test_who_has_lost_his_work_is_given_no_more_of_it(target: str) -> None:
                 if len(generations) == 1:
                     time.sleep(1.5)  # noqa: ASYNC251 - Nothing is heard of him meanwhile: that is what is tried.
                     bob = await subscription.claim("Bob")
-                    assert worker._held is not None
-                    await worker._held.lost.wait()
+                    assert worker._lease is not None
+                    await worker._lease.lost.wait()
         assert generations[0] < bob.generation < generations[1]
 
     play(target, script)
@@ -286,7 +286,7 @@ def test_a_wake_stream_that_goes_and_comes(target: str) -> None:
             await write(client, f"{name}/a", 2)
             assert (await coming).json() == [2]
             await wakes.close()
-            with pytest.raises(e.StreamClosedError, match="nobody tells of work"):
+            with pytest.raises(e.StreamClosedError, match=r"wake stream .* is closed"):
                 await anext(worker)
 
     play(target, script)
@@ -296,14 +296,15 @@ def test_calls_end_when_another_worker_may_have_their_work(target: str) -> None:
     async def script(client: Client, name: str) -> None:
         await client.subscription(name).create(f"{name}/*", lease_s=1)
         await write(client, f"{name}/a", 1)
-        ended, called = list[int](), list[int]()
+        ended, called, rivals = list[int](), list[int](), list[asyncio.Task[Claim]]()
 
         async def do(work: Work) -> None:
             called.append(work.generation)
             if len(called) > 1:
                 return
             time.sleep(1.5)  # noqa: ASYNC251 - Nothing is heard of him meanwhile: that is what is tried.
-            assert (await client.subscription(name).claim("Bob")).generation > work.generation
+            # In a task: the overdue heartbeat may be fenced, and this call cancelled, before the claim returns.
+            rivals.append(asyncio.create_task(client.subscription(name).claim("Bob")))
             try:
                 await asyncio.sleep(60)
             finally:
@@ -312,6 +313,7 @@ def test_calls_end_when_another_worker_may_have_their_work(target: str) -> None:
         async with client.subscription(name).worker(idle_s=3) as worker:
             await worker.run(do)
         assert ended == [1]
+        assert (await rivals[0]).generation > called[0]
         assert len(called) == 2, "Bob was silent, too"
 
         async def fail(work: Work) -> None:
@@ -333,11 +335,11 @@ def test_who_is_cut_off_ends_his_calls_when_the_lease_has_ended(target: str, mon
         await write(client, f"{name}/a", 1)
         ended = asyncio.Event()
 
-        async def cut(*_: object) -> None:
+        async def cut(*_: object, done: bool) -> None:
             raise e.UnavailableError("no route")
 
         async def do(work: Work) -> None:
-            monkeypatch.setattr(client.session.transport, "control", cut)
+            monkeypatch.setattr(client.session.transport.subscriptions, "ack", cut)
             try:
                 await asyncio.sleep(60)
             finally:
@@ -395,7 +397,7 @@ def test_a_webhook_is_believed_and_answered_later(target: str, server: Server) -
             claim = wake.claim(client)
             assert not await claim.ack({each.path: each.tail for each in claim.streams}, done=True)
             assert (await subscription.read()).streams[0].offset == claim.streams[0].tail
-            with pytest.raises(ValueError, match="a webhook is told of it"):
+            with pytest.raises(ValueError, match="it is a webhook subscription"):
                 async with subscription.worker() as worker:
                     await anext(worker)
             for headers, body in (
@@ -410,7 +412,7 @@ def test_a_webhook_is_believed_and_answered_later(target: str, server: Server) -
                     await receiver.wake(headers, body)
             with pytest.raises(RejectedWebhook, match="of the subscription"):
                 await WebhookReceiver(client, "other").wake(told.headers, told.body)
-            with pytest.raises(e.DurableStreamError, match="no keys"):
+            with pytest.raises(e.DurableStreamError, match="not a JWK set"):
                 await WebhookReceiver(f"{server.url}/v1/stream", name).wake(told.headers, told.body)
             old = WebhookReceiver(client, name, now_s=lambda: 5e9)
             with pytest.raises(RejectedWebhook, match="clocks"):

@@ -7,6 +7,7 @@ from typing import Any, NoReturn
 import pytest
 
 from durable_streams_client import Claim, Client
+from durable_streams_client.types import LeaseGrant, LeaseRef
 from tests.client.fake_transport import client_of
 
 Call = Callable[[Client, float | None], Awaitable[object]]
@@ -22,12 +23,12 @@ class Interceptor:
     def __getattr__(self, name: str) -> "Interceptor":
         return self
 
-    def __call__(self, *arguments: Any) -> NoReturn:
+    def __call__(self, *arguments: Any, **_: Any) -> NoReturn:
         raise Called(getattr(arguments[-1], "timeout_s", arguments[-1]))
 
 
 def claim(client: Client) -> Claim:
-    return Claim(client.session, "s", "wake", 1, "token", [], 30)
+    return Claim(client.session, LeaseGrant(LeaseRef("s", "wake", 1, "token"), (), 30))
 
 
 CALLS: dict[str, Call] = {

@@ -28,7 +28,7 @@ from durable_streams_cluster.telemetry.otel import Traces
 from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
-from tests.support.virtual_time_node import World, started, subscribing
+from tests.support.virtual_time_node import World, started
 
 ANY_PORT = Address("127.0.0.1", 0)
 START = "0000000000000000_0000000000000000"
@@ -55,8 +55,6 @@ def handlers_for(world: World, traces: Traces | None = None) -> StreamsHandlers:
         StreamsBackend(
             streams=world.streams,
             topology=topology,
-            controls=subscribing(world).controls,
-            streams_url=str,
         )
     )
     return handlers

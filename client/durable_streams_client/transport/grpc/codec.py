@@ -1,7 +1,4 @@
-"""Requests, results and errors, to and from protobuf. Pure.
-
-A status of gRPC as an exception of ours.
-"""
+"""Conversions between SDK values and protobuf messages, and from gRPC statuses to SDK exceptions."""
 
 from collections.abc import Callable, Mapping
 
@@ -10,6 +7,10 @@ import grpc
 from durable_streams_client import errors, types
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_proto.v1 import streams_pb2 as pb
+from durable_streams_proto.v1 import subscriptions_pb2
+
+ERROR = "ds-error-bin"
+"""The trailer that holds the server's ``Error``."""
 
 Written = types.AppendResult | types.CreateResult | bool | DurableStreamError
 """What became of a write; of a delete, whether the data stays for forks."""
@@ -168,35 +169,35 @@ _ERRORS: Mapping["pb.Error.Code.ValueType", _Make] = {
     pb.Error.OUTCOME_UNKNOWN: lambda e: errors.OutcomeUnknownError(e.message),
     pb.Error.UNAUTHENTICATED: lambda e: errors.AuthenticationError(e.message),
     pb.Error.PERMISSION_DENIED: lambda e: errors.PermissionDeniedError(e.message),
+    pb.Error.FAILED_PRECONDITION: lambda e: DurableStreamError(e.message),
 }
 
 
 def decode_error(found: pb.Error) -> DurableStreamError:
-    """The exception for an ``Error``; one of a newer server by what it says may be done."""
+    """Return the exception for an ``Error``."""
+    error = _decode_code(found)
+    detail = subscriptions_pb2.SubscriptionError()
+    if not found.detail.Unpack(detail):
+        return error
+    codes = subscriptions_pb2.SubscriptionError.Code
+    rejection = errors.Rejection(
+        codes.Name(detail.code) if detail.code in codes.values() else "UNSPECIFIED",
+        found.message,
+        detail.holder if detail.HasField("holder") else None,
+        detail.generation if detail.HasField("generation") else None,
+    )
+    is_conflict = found.code == pb.Error.FAILED_PRECONDITION
+    return rejection.to_error(errors.SubscriptionError(found.message) if is_conflict else error)
+
+
+def _decode_code(found: pb.Error) -> DurableStreamError:
+    """Map the code to an exception. Classify an unknown code by ``retryable`` and ``maybe_applied``."""
     make = _ERRORS.get(found.code)
     if make is not None:
         return make(found)
     if found.retryable:
         return errors.UnavailableError(found.message)
     return errors.OutcomeUnknownError(found.message) if found.maybe_applied else DurableStreamError(found.message)
-
-
-def control_of(request: types.ControlRequest) -> pb.ControlRequest:
-    """What is asked of subscriptions."""
-    asker = pb.Asker(may=request.asker.may, owner=request.asker.owner) if request.asker is not None else None
-    return pb.ControlRequest(
-        operation=request.operation,
-        subscription=request.subscription,
-        body=request.body,
-        token=request.token,
-        url=request.url,
-        by=request.by,
-        asker=asker,
-    )
-
-
-ERROR = "ds-error-bin"
-"""The trailer with the server's ``Error``."""
 
 
 def failure_of(target: str, error: grpc.aio.AioRpcError) -> DurableStreamError:

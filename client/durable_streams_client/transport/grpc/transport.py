@@ -1,7 +1,7 @@
-"""A cluster over gRPC: one channel to each node, reads from one that answers, writes on one call (``grpc_writer``)."""
+"""The gRPC transport: one channel per node, reads from any node that responds, and writes through ``writer``."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from random import SystemRandom
 from typing import TYPE_CHECKING, Any
@@ -15,13 +15,12 @@ from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import failure_of
 from durable_streams_client.transport.grpc.routing import Finder, Metadata, Routes
+from durable_streams_client.transport.grpc.subscriptions import GrpcSubscriptions
 from durable_streams_client.transport.grpc.writer import Writer
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
     AppendRequest,
     AppendResult,
-    ControlReply,
-    ControlRequest,
     CreateRequest,
     CreateResult,
     DeleteRequest,
@@ -69,7 +68,7 @@ Said = list[tuple[str, bytes]]
 
 
 class GrpcTransport:
-    """See ``transport.Transport``."""
+    """See ``Transport``."""
 
     def __init__(
         self,
@@ -99,44 +98,42 @@ class GrpcTransport:
         self._writer = Writer(self._routes, self._stub, self._metadata, waits_for_room=waits_for_room)
         self._finder = Finder(targets, self._routes, self._stub, self._metadata, self._writer.lead)
         self._closed = asyncio.Event()
+        self.subscriptions = GrpcSubscriptions(self._channel, self._invoke)
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
-        """See ``transport.Transport``."""
+        """See ``Transport``."""
         return self._writer.send(request, timeout_s)
 
     def create(self, request: CreateRequest, timeout_s: float) -> "asyncio.Future[CreateResult]":
-        """See ``transport.Transport``; leaves in the order of these calls, among appends, too."""
+        """See ``Transport``; leaves in the order of these calls, among appends, too."""
         return self._writer.send(request, timeout_s)
 
     def delete(self, path: str, timeout_s: float) -> "asyncio.Future[bool]":
-        """See ``transport.Transport``; in its turn, as ``create``."""
+        """See ``Transport``; in its turn, as ``create``."""
         return self._writer.send(DeleteRequest(path), timeout_s)
 
     # ----------------------------------------------------------------------------------------------------------- reads
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:
-        """See ``transport.Transport``."""
-        return codec.head(await self._ask("Head", pb.HeadRequest(path=path), timeout_s))
+        """See ``Transport``."""
+        return codec.head(
+            await self._invoke(lambda target: self._stub(target).Head, pb.HeadRequest(path=path), timeout_s)
+        )
 
     async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> list[ListedStream]:
-        """See ``transport.Transport``."""
+        """See ``Transport``."""
         request = pb.ListRequest(prefix=prefix, after=after, limit=limit)
-        return codec.listed(await self._ask("List", request, timeout_s))
-
-    async def control(self, request: ControlRequest, timeout_s: float) -> ControlReply:
-        """See ``transport.Transport``."""
-        reply = await self._ask("Control", codec.control_of(request), timeout_s)
-        return ControlReply(reply.status, reply.body)
+        return codec.listed(await self._invoke(lambda target: self._stub(target).List, request, timeout_s))
 
     async def read(self, path: str, offset: Offset, max_bytes: int, timeout_s: float) -> Page:
-        """See ``transport.Transport``."""
+        """See ``Transport``."""
         request = pb.ReadRequest(path=path, offset=offset, max_bytes=max_bytes)
-        return codec.page(await self._ask("Read", request, timeout_s))
+        return codec.page(await self._invoke(lambda target: self._stub(target).Read, request, timeout_s))
 
     async def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
-        """See ``transport.Transport``."""
+        """See ``Transport``."""
         target = self._routes.choose(_now())
         call = self._stub(target).Follow(
             pb.FollowRequest(path=path, offset=offset, max_bytes=max_bytes), metadata=self._metadata()
@@ -176,14 +173,17 @@ class GrpcTransport:
             telling.cancel()
             call.cancel()
 
-    async def _ask(self, method: str, request: object, timeout_s: float) -> Any:
-        """Ask one node after the other, until one answers or time is up."""
+    async def _invoke(self, method: Callable[[str], Any], request: object, timeout_s: float) -> Any:
+        """Call an idempotent unary RPC on one node after another, until one responds or the timeout expires.
+
+        ``method`` returns the stub's method for a target.
+        """
         end, backoff = _now() + timeout_s, Backoff(RANDOM.random)
         while True:
             target = self._routes.choose(_now())
             try:
-                ask = getattr(self._stub(target), method)
-                reply = await ask(request, timeout=min(ATTEMPT_S, max(end - _now(), 0.001)), metadata=self._metadata())
+                attempt_s = min(ATTEMPT_S, max(end - _now(), 0.001))
+                reply = await method(target)(request, timeout=attempt_s, metadata=self._metadata())
             except grpc.aio.AioRpcError as error:
                 failure = self._failure(target, error)
                 wait_s = backoff.wait_s(getattr(failure, "retry_after_s", 0.0))
@@ -213,6 +213,9 @@ class GrpcTransport:
     # -------------------------------------------------------------------------------------------------------- channels
 
     def _stub(self, target: str) -> "StreamsAsyncStub":
+        return StreamsStub(self._channel(target))
+
+    def _channel(self, target: str) -> grpc.aio.Channel:
         if self._closed.is_set():
             raise errors.ClientClosedError("this client was closed")
         channel = self._channels.get(target)
@@ -224,7 +227,7 @@ class GrpcTransport:
                 channel = grpc.aio.insecure_channel(target, options=OPTIONS)
             self._channels[target] = channel
             self._finder.start()
-        return StreamsStub(channel)
+        return channel
 
     async def renew(self) -> bool:
         """Read the files of ``tls`` again; whether they changed. Then they count for whatever is asked from now on.
@@ -242,7 +245,7 @@ class GrpcTransport:
         return True
 
     async def aclose(self) -> None:
-        """See ``transport.Transport``."""
+        """See ``Transport``."""
         self._closed.set()
         await self._writer.aclose()
         await self._finder.aclose()

@@ -1,7 +1,4 @@
-"""Requests and answers of the protocol, as headers and values. Pure.
-
-The exception for an answer of HTTP that is no success. Pure.
-"""
+"""Builds HTTP requests, and decodes responses into SDK values and exceptions. Performs no I/O."""
 
 import json
 import re
@@ -17,6 +14,21 @@ from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.types import Token
 
 PREFIX = "/v1/stream"
+RESERVED = "__ds/"
+"""The path prefix of the subscription API, relative to the base URL."""
+CHANGES = ("POST", "PUT", "DELETE")
+"""The methods that change state."""
+
+_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9a-z-]+")
+_VALUE = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
+_MANAGED_HEADERS = ("content-type", "content-length", "transfer-encoding", "connection", "if-match")
+_TYPE_MISMATCH_PREFIX = "the stream holds "
+_MAX_QUOTED_CHARS = 200
+"""How much of a plain-text error response an exception quotes."""
+
+Headers = list[tuple[bytes, bytes]]
+RequestHeaders = Mapping[str, str] | Callable[[], Mapping[str, str]]
+"""Extra headers for every request. A function is called before each request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,15 +56,22 @@ class Answer:
         return self.headers.get("stream-closed", "").lower() == "true"
 
 
-Headers = list[tuple[bytes, bytes]]
-RequestHeaders = Mapping[str, str] | Callable[[], Mapping[str, str]]
-"""Headers that a user adds to each request; a function says them anew for each."""
-
-
 def base_of(url: str) -> str:
     """The URL that streams are below: a server's own URL, without a path, means ``/v1/stream`` there."""
     base = url.rstrip("/")
     return base if urlsplit(base).path else base + PREFIX
+
+
+def quote_path(path: str) -> str:
+    """Percent-encode a stream path. Subscription paths are already encoded, because a name may contain a slash.
+
+    Raises:
+        BadRequestError: The path has a dot segment, so the URL would resolve to another resource.
+
+    """
+    if not {".", ".."}.isdisjoint(path.split("/")):
+        raise errors.BadRequestError(f"{path!r} has a '.' or '..' segment", "path")
+    return path if path.startswith(RESERVED) else quote(path)
 
 
 def headers_for_all(token: Token | None, headers: RequestHeaders) -> Headers:
@@ -69,14 +88,9 @@ def headers_for_all(token: Token | None, headers: RequestHeaders) -> Headers:
     for name, value in named.items():
         if not _NAME.fullmatch(name) or not _VALUE.fullmatch(value) or value != value.strip():
             raise ValueError(f"{name!r} is no header, or has a value that none has")
-        if name in _OWN or name.startswith(("stream-", "producer-")):
+        if name in _MANAGED_HEADERS or name.startswith(("stream-", "producer-")):
             raise ValueError(f"{name} is a header that the client sets itself")
     return [_header(*each) for each in named.items()]
-
-
-_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9a-z-]+")
-_VALUE = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
-_OWN = ("content-type", "content-length", "transfer-encoding", "connection", "if-match")
 
 
 def append_headers(request: types.AppendRequest) -> Headers:
@@ -123,12 +137,12 @@ def _header(name: str, value: str | bytes) -> tuple[bytes, bytes]:
     return name.encode(), sent
 
 
-def _rfc3339(unix_ms: int) -> str:
+def _rfc3339(time_ms: int) -> str:
     try:
-        moment = datetime.fromtimestamp(unix_ms // 1000, UTC)
+        moment = datetime.fromtimestamp(time_ms // 1000, UTC)
     except (ValueError, OverflowError, OSError):
         raise errors.BadRequestError("expires_at_ms lies, in UTC, before 1970 or after 9999", "expires_at_ms") from None
-    return f"{moment:%Y-%m-%dT%H:%M:%S}.{unix_ms % 1000:03d}Z"
+    return f"{moment:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03d}Z"
 
 
 def appended(request: types.AppendRequest, answer: Answer) -> types.AppendResult:
@@ -148,7 +162,7 @@ def created(answer: Answer) -> types.CreateResult:
         answer.header("stream-next-offset"),
         answer.closed,
         _integer(answer.headers.get("stream-ttl")),
-        _time(answer.headers.get("stream-expires-at")),
+        unix_ms(answer.headers.get("stream-expires-at")),
         answer.again,
     )
 
@@ -161,7 +175,7 @@ def head(answer: Answer) -> types.HeadResult:
         answer.headers.get("stream-first-offset", ""),
         answer.closed,
         _integer(answer.headers.get("stream-ttl")),
-        _time(answer.headers.get("stream-expires-at")),
+        unix_ms(answer.headers.get("stream-expires-at")),
     )
 
 
@@ -175,7 +189,7 @@ def listed(answer: Answer) -> list[types.ListedStream]:
             row["nextOffset"],
             row["closed"],
             row.get("ttlSeconds"),
-            _time(row.get("expiresAt")),
+            unix_ms(row.get("expiresAt")),
         )
         for row in _rows(answer)
     ]
@@ -224,17 +238,14 @@ def _integer(value: str | None) -> int | None:
     return int(value) if value is not None else None
 
 
-def _time(value: str | None) -> int | None:
+def unix_ms(value: str | None) -> int | None:
     """RFC 3339 as Unix milliseconds."""
     if value is None:
         return None
     return round(datetime.fromisoformat(value).timestamp() * 1000)
 
 
-CHANGES = ("POST", "PUT", "DELETE")
-_HOLDS = "the stream holds "
-_MOST_TEXT = 200
-"""Characters of an answer that is no error of ours, in a message."""
+# --------------------------------------------------------------------------------------------------------------- errors
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +268,7 @@ class Asked:
 
 
 @dataclass(frozen=True, slots=True)
-class _Said:
+class _ErrorResponse:
     """An error's body, and what comes with it in headers."""
 
     message: str
@@ -277,7 +288,7 @@ class _Said:
         return float(value) if value.isdecimal() else 1.0
 
 
-_ERRORS: Mapping[str, Callable[[_Said], DurableStreamError]] = {
+_ERRORS: Mapping[str, Callable[[_ErrorResponse], DurableStreamError]] = {
     "bad_request": lambda e: errors.BadRequestError(e.message, e.field),
     "path_too_long": lambda e: errors.BadRequestError(e.message, e.field, "path_too_long"),
     "invalid_json": lambda e: errors.InvalidJsonError(e.message, e.field),
@@ -287,7 +298,7 @@ _ERRORS: Mapping[str, Callable[[_Said], DurableStreamError]] = {
     "config_mismatch": lambda e: errors.StreamExistsError(e.message, e.field),
     "stream_closed": lambda e: errors.StreamClosedError(e.message, e.text("stream-next-offset")),
     "content_type_mismatch": lambda e: errors.ContentTypeMismatchError(
-        e.message, e.message.removeprefix(_HOLDS) if e.message.startswith(_HOLDS) else ""
+        e.message, e.message.removeprefix(_TYPE_MISMATCH_PREFIX) if e.message.startswith(_TYPE_MISMATCH_PREFIX) else ""
     ),
     "sequence_regression": lambda e: errors.SeqConflictError(e.message),
     "offset_mismatch": lambda e: errors.OffsetMismatchError(e.message, e.text("stream-next-offset")),
@@ -318,6 +329,11 @@ _STATUSES: Mapping[int, str] = {
 """Of an answer that has no code, or a newer server's, whatever was asked."""
 
 
+def is_rejection(path: str, status: int) -> bool:
+    """Return whether a response is a subscription's rejection, as opposed to a transient failure of the server."""
+    return path.startswith(RESERVED) and 400 <= status < 500 and status != 429
+
+
 def error_of(answer: Answer, asked: Asked) -> DurableStreamError:
     """The exception for an answer that is no success."""
     code, message, field = "", "", ""
@@ -336,7 +352,7 @@ def error_of(answer: Answer, asked: Asked) -> DurableStreamError:
         return errors.OutcomeUnknownError(message) if asked.changes else errors.UnavailableError(message)
     if make is None:
         return DurableStreamError(message)
-    said = _Said(message, field, answer.headers)
+    said = _ErrorResponse(message, field, answer.headers)
     if code == "bad_request" and "Producer-Seq 0" in message:
         return errors.SequenceGapError(message, 0, said.number("producer-received-seq"))
     return make(said)
@@ -371,5 +387,5 @@ def _text(answer: Answer) -> str:
     """The first line of a text, if a terminal shows it as it is."""
     if not answer.headers.get("content-type", "").startswith("text/plain"):
         return ""
-    line = answer.body[: 4 * _MOST_TEXT].decode(errors="replace").partition("\n")[0].strip()[:_MOST_TEXT]
+    line = answer.body[: 4 * _MAX_QUOTED_CHARS].decode(errors="replace").partition("\n")[0].strip()[:_MAX_QUOTED_CHARS]
     return f": {line}" if line and line.isprintable() else ""

@@ -13,15 +13,13 @@ import httpx
 from durable_streams_client import errors
 from durable_streams_client._internal.retry import Backoff, may_end_in_time
 from durable_streams_client.errors import DurableStreamError
-from durable_streams_client.transport import control as _control
 from durable_streams_client.transport.http import codec
 from durable_streams_client.transport.http.codec import CHANGES, Asked, error_of
+from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
     AppendRequest,
     AppendResult,
-    ControlReply,
-    ControlRequest,
     CreateRequest,
     CreateResult,
     HeadResult,
@@ -45,7 +43,7 @@ def _believed() -> ssl.SSLContext:
 
 
 class HttpTransport:
-    """See ``transport.Transport``.
+    """See ``Transport``.
 
     Appends to one stream leave one after the other, since requests on several connections may overtake each other.
     """
@@ -59,7 +57,7 @@ class HttpTransport:
         client: httpx.AsyncClient | None = None,
         params: Mapping[str, str] | None = None,
     ) -> None:
-        """``url``: as of ``_http.base_of``; ``tls``: None: this machine knows whom to believe; ``client``: for tests.
+        """``url``: as of ``codec.base_of``; ``tls``: None: this machine knows whom to believe; ``client``: for tests.
 
         ``params``: of each request, beside the protocol's.
 
@@ -80,11 +78,12 @@ class HttpTransport:
         self._requests: set[asyncio.Task[httpx.Response]] = set()
         self._params = dict(params or {})
         self._closed = False
+        self.subscriptions = HttpSubscriptions(self._ask)
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
-        """See ``transport.Transport``."""
+        """See ``Transport``."""
         self._check()
         headers = codec.append_headers(request)
         turn = self._turns.get(request.path)
@@ -121,44 +120,32 @@ class HttpTransport:
             raise errors.ClientClosedError("the client was closed; nothing was stored") from None
 
     async def create(self, request: CreateRequest, timeout_s: float) -> CreateResult:
-        """See ``transport.Transport``."""
+        """See ``Transport``."""
         headers = codec.create_headers(request, self._base)
         return codec.created(await self._ask("PUT", request.path, _now() + timeout_s, headers, request.body))
 
     async def delete(self, path: str, timeout_s: float) -> bool:
-        """See ``transport.Transport``; over HTTP nobody says whether the data stays: False."""
+        """See ``Transport``; over HTTP nobody says whether the data stays: False."""
         await self._ask("DELETE", path, _now() + timeout_s, missing_is_done=True)
         return False
 
     # ----------------------------------------------------------------------------------------------------------- reads
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:
-        """See ``transport.Transport``."""
+        """See ``Transport``."""
         return codec.head(await self._ask("HEAD", path, _now() + timeout_s))
 
     async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> list[ListedStream]:
-        """See ``transport.Transport``."""
+        """See ``Transport``."""
         params = {"prefix": prefix, "after": after, "limit": str(limit)}
         return codec.listed(await self._ask("GET", "", _now() + timeout_s, params=params))
 
-    async def control(self, request: ControlRequest, timeout_s: float) -> ControlReply:
-        """See ``transport.Transport``."""
-        headers: codec.Headers = [(b"content-type", b"application/json")]
-        if request.token:
-            headers.append((b"authorization", f"Bearer {request.token}".encode()))
-        end_s, repeats, answer = _now() + timeout_s, request.operation not in ("claim", "report"), None
-        for method, path, body in _control.requests(request):
-            answer = await self._ask(method, path, end_s, headers, body, repeats=repeats)
-            if answer.status >= 300:
-                break
-        return ControlReply(answer.status, answer.body) if answer is not None else ControlReply(204, b"")
-
     async def read(self, path: str, offset: Offset, max_bytes: int, timeout_s: float) -> Page:
-        """See ``transport.Transport``; ``max_bytes`` is not asked for: the server has pages of its own size."""
+        """See ``Transport``; ``max_bytes`` is not asked for: the server has pages of its own size."""
         return codec.page(offset, await self._ask("GET", path, _now() + timeout_s, params={"offset": offset}))
 
     async def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
-        """See ``transport.Transport``: a long-poll after the other (PROTOCOL 5.7)."""
+        """See ``Transport``: a long-poll after the other (PROTOCOL 5.7)."""
         params = {"offset": offset}
         while True:
             answer = await self._attempt("GET", path, [], b"", params, _now() + ATTEMPT_S)
@@ -218,7 +205,7 @@ class HttpTransport:
         more = self._asked() if self._always is None else self._always
         if any(name == b"authorization" for name, _ in headers):  # A worker shows what came with his work.
             more = [each for each in more if each[0] != b"authorization"]
-        url = f"{self._base}/{_control.quoted(path)}" if path else self._base
+        url = f"{self._base}/{codec.quote_path(path)}" if path else self._base
         left_s = max(min(ATTEMPT_S, end_s - _now()), 0.001)
         request = asyncio.ensure_future(
             self._client.request(
@@ -248,7 +235,7 @@ class HttpTransport:
             why = f"{self._base} did not answer: {_words(error)}; it may or may not have happened"
             raise errors.OutcomeUnknownError(why) from None
         answer = codec.Answer(response.status_code, response.headers, response.content)
-        if response.status_code >= 300 and not _control.is_refusal(path, response.status_code):
+        if response.status_code >= 300 and not codec.is_rejection(path, response.status_code):
             sent = response.request.url.raw_path.decode()
             raise error_of(answer, Asked(method, sent, headers))
         return answer
@@ -258,7 +245,7 @@ class HttpTransport:
             raise errors.ClientClosedError("this client was closed")
 
     async def aclose(self) -> None:
-        """See ``transport.Transport``."""
+        """See ``Transport``."""
         self._closed = True
         waiting = [*self._appends, *self._requests]
         for task in waiting:

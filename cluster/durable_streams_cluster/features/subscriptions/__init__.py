@@ -1,1 +1,13 @@
-"""Subscriptions, as values: whom a stream concerns, and who may work on what (PROTOCOL 6 and 7). Pure."""
+"""Subscriptions: durable cursors over many streams that wake workers (PROTOCOL 6, 7).
+
+Each subscription is stored as a log of changes in a reserved stream.
+
+- ``errors``, ``model``, ``leases``, ``patterns``, ``validation``: values and rules, without I/O.
+- ``index``, ``service``, ``compactor``: the in-memory state, compare-and-append changes to it, and log compaction.
+- ``dispatcher``, ``limiter``, ``webhooks``, ``signing``: the leader's delivery of wakes.
+- ``interface``: the typed API. ``handlers`` implements it on a node, and ``remote`` on a gateway.
+- ``routes`` and ``schemas`` expose that API over HTTP, and ``servicer`` over gRPC.
+- ``wiring``: the feature's entry point.
+
+May depend on the SDK and on every server package except ``server``, ``cli`` and the other features.
+"""

@@ -20,11 +20,11 @@ from durable_streams_cluster.common.errors import ClusterError, StorageError
 from durable_streams_cluster.common.ids import Term
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import leases, schemas
+from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.index import Known
-from durable_streams_cluster.features.subscriptions.leases import Lease, Refused, Wake
+from durable_streams_cluster.features.subscriptions.leases import Lease, Wake
 from durable_streams_cluster.features.subscriptions.limiter import Places, Share
-from durable_streams_cluster.features.subscriptions.model import Change
-from durable_streams_cluster.features.subscriptions.schemas import Linked
+from durable_streams_cluster.features.subscriptions.model import Change, Linked
 from durable_streams_cluster.features.subscriptions.service import JSON, Subscriptions
 from durable_streams_cluster.features.subscriptions.signing import DAY_MS, Keyring
 from durable_streams_cluster.service.local import LocalStreams
@@ -199,7 +199,7 @@ class Waking:
                 except StorageError as error:
                     self._group.fail(error)
                     return
-                except (Refused, ClusterError) as error:
+                except (SubscriptionError, ClusterError) as error:
                     log.info("subscription %s waits: %s", known.id, error)
                 except Exception:  # Whatever it is, others go on; this one, too, a little later.
                     log.exception("subscription %s waits", known.id)
@@ -269,7 +269,7 @@ class Waking:
         """Write an event to the wake stream."""
         wake_stream = known.settled.wanted.wake_stream
         assert wake_stream is not None
-        event = schemas.event(known.id, path, lease.generation, self._clock.wall_ms())
+        event = schemas.encode_wake_event(known.id, path, lease.generation, self._clock.wall_ms())
         told: Outcome | BadRequest
         try:
             told = await self._streams.append(Append(wake_stream, JSON, event, False, None, None))
@@ -293,8 +293,8 @@ class Waking:
             except StorageError as error:
                 self._group.fail(error)
                 return
-            except (Refused, ClusterError) as error:
-                if isinstance(error, Refused) and error.status == 404:
+            except (SubscriptionError, ClusterError) as error:
+                if isinstance(error, SubscriptionError) and error.code == "SUBSCRIPTION_NOT_FOUND":
                     return
                 log.info("subscription %s waits: %s", known.id, error)
                 await asyncio.sleep(AGAIN_S)
@@ -315,7 +315,7 @@ class Waking:
                     return Heard.UNREACHED  # It is gone, or another node sees to it, since this one waited.
                 key, now_ms = await self._keys.current(), self._clock.wall_ms()
                 token = key.token(known.id, lease.generation, (now_ms + TOKEN_MS) // 1000)
-                body = schemas.webhook(known.id, self._subscriptions.url_of(made), lease, token, work)
+                body = schemas.encode_webhook(known.id, self._subscriptions.url_of(made), lease, token, work)
                 headers = {"Content-Type": JSON, "Webhook-Signature": key.signature(body, now_ms // 1000)}
                 async with asyncio.timeout(made.wanted.lease_ttl_ms / 1000):
                     answered = await self._hooks.ask(url, headers, body)

@@ -1,256 +1,234 @@
-"""Subscriptions as they are asked for over HTTP and gRPC: JSON in, JSON out (PROTOCOL 6, 7).
-
-=============  =============================================================
-``list``       all that who asks may see, by name
-``create``     and the same again; ``read``, ``delete``
-``link``       streams by name; ``unlink`` some of them
-``claim``      take what there is to do
-``report``     a worker is at work, or has done it; ``release``: he gives it back
-``keys``       what signatures are checked with
-=============  =============================================================
-"""
+"""The subscription API on a node: validation, authorization and worker tokens on top of ``service``."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from functools import lru_cache
-from typing import Any
 from urllib.parse import quote
 
-from durable_streams_cluster.api import validation as asked
-from durable_streams_cluster.api.interface import Control, Controlled
-from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_client.types import (
+    LeaseGrant,
+    LeaseRef,
+    LinkedStream,
+    OnBehalfOf,
+    SigningKey,
+    StreamAck,
+    SubscriptionInfo,
+    SubscriptionSpec,
+)
 from durable_streams_cluster.auth.scopes import Grants, Operation
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.features.subscriptions import patterns, schemas
+from durable_streams_cluster.features.subscriptions import patterns, validation
 from durable_streams_cluster.features.subscriptions.dispatcher import TOKEN_MS
+from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.index import SLICE, Known
-from durable_streams_cluster.features.subscriptions.leases import Refused
 from durable_streams_cluster.features.subscriptions.model import Wanted
-from durable_streams_cluster.features.subscriptions.schemas import Report
 from durable_streams_cluster.features.subscriptions.service import Subscriptions
 from durable_streams_cluster.features.subscriptions.signing import Keyring
 
-MOST_BODY = 1 << 20
-"""Bytes of a request."""
-MOST_BY, MOST_URL = 64, 2048
-"""Characters."""
-MOST_SHOWN = 10_000
-"""Streams of a subscription that are told of."""
-
-Answer = tuple[int, Any]
-"""A status, and what becomes JSON; None: nothing."""
+MAX_LISTED_STREAMS = 10_000
+"""The number of streams that one ``SubscriptionInfo`` lists at most."""
 
 
-class Controlling:
-    """See ``api.Controls``."""
+class LocalSubscriptions:
+    """Implements ``SubscriptionApi`` on the local replica."""
 
     def __init__(
-        self, subscriptions: Subscriptions, keys: Keyring, may_ask: Callable[[str], bool], limits: Limits, clock: Clock
+        self,
+        *,
+        service: Subscriptions,
+        keys: Keyring,
+        is_webhook_allowed: Callable[[str], bool],
+        max_path_bytes: int,
+        clock: Clock,
     ) -> None:
-        """``may_ask``: whether a URL may be a webhook's."""
-        self._subscriptions = subscriptions
+        self._service = service
         self._keys = keys
-        self._may_ask = may_ask
-        self._limits = limits
+        self._is_webhook_allowed = is_webhook_allowed
+        self._max_path_bytes = max_path_bytes
         self._clock = clock
-        self._operations: dict[str, Callable[[Control], Awaitable[Answer]]] = {
-            "list": self._list,
-            "create": self._create,
-            "read": self._read,
-            "delete": self._delete,
-            "link": self._link,
-            "unlink": self._unlink,
-            "claim": self._claim,
-            "report": self._report,
-            "release": self._release,
-            "keys": self._published,
-        }
 
-    async def control(self, asked: Control) -> Controlled:
-        """See ``api.Controls``."""
-        operation = self._operations.get(asked.operation, _unknown)
-        try:
-            _check_sizes(asked)
-            if operation not in (self._list, self._published):
-                self._check_name(asked.subscription)
-            status, told = await operation(asked)
-        except BadRequest as error:
-            status, told = 400, _error(error.code, str(error))
-        except Refused as error:
-            status, told = error.status, _error(error.code, str(error), **error.details)
-        return Controlled(status, b"" if told is None else schemas.encode(told))
+    async def create(
+        self, name: str, spec: SubscriptionSpec, principal: OnBehalfOf, base_url: str
+    ) -> tuple[SubscriptionInfo, bool]:
+        """Create a subscription. The principal must be allowed to read every stream that it can match."""
+        validation.check_size("url", len(base_url), validation.MAX_URL_BYTES)
+        self._validate(name)
+        wanted = validation.normalize_spec(spec, self._max_path_bytes)
+        _require(_missing_scope_for_spec(principal, wanted))
+        if wanted.webhook is not None and not self._is_webhook_allowed(wanted.webhook):
+            reason = f"{wanted.webhook!r} may not be asked: the setting webhooks.allow says who may (https, by default)"
+            raise SubscriptionError("WEBHOOK_URL_REJECTED", reason)
+        created = await self._service.create(name, wanted, base_url, principal.owner)
+        # `get` authorizes again, because an existing subscription may have more links than its spec.
+        return await self.get(name, principal), created
 
-    def _check_name(self, name: str) -> None:
-        try:
-            asked.stream_path(name, "subscription", min(self._limits.max_path_bytes, schemas.MOST_ID))
-        except BadRequest as error:
-            raise BadRequest("subscription", error.rule, schemas.INVALID) from None
+    async def get(self, name: str, principal: OnBehalfOf) -> SubscriptionInfo:
+        """Return a subscription with its streams."""
+        self._validate(name)
+        known = await self._service.there(name)
+        _authorize(principal, known)
+        linked = await self._service.all_linked(known, MAX_LISTED_STREAMS)
+        base_url = self._service.url_of(known.settled)
+        streams = tuple(LinkedStream(each.path, each.explicit, each.acked) for each in linked)
+        info = replace(_summary(principal, known), streams=streams)
+        key = await self._keys.current()
+        if info.type != "webhook":
+            return info
+        return replace(info, signing_key_id=key.id, jwks_url=f"{base_url}/__ds/jwks.json")
 
-    # ---------------------------------------------------------------------------------------- subscriptions themselves
-
-    async def _list(self, asked: Control) -> Answer:
-        await self._subscriptions.fresh("")
-        there = sorted(self._subscriptions.subscribed.by_name.values(), key=lambda known: known.id)
-        found = []
-        for number, known in enumerate(there, 1):
-            if known.made is not None and not _lacks(asked.may, known):
-                found.append(_summary(asked, known))
+    async def list_all(self, principal: OnBehalfOf) -> list[SubscriptionInfo]:
+        """Return the subscriptions that the principal may read, yielding to the event loop between slices."""
+        await self._service.fresh("")
+        visible = []
+        for number, known in enumerate(sorted(self._service.subscribed.by_name.values(), key=lambda each: each.id), 1):
+            if known.made is not None and _missing_scope(principal, known) is None:
+                visible.append(_summary(principal, known))
             if number % SLICE == 0:
                 await asyncio.sleep(0)
-        return 200, {"subscriptions": found}
+        return visible
 
-    async def _create(self, asked: Control) -> Answer:
-        wanted = schemas.wanted(asked.body, self._limits.max_path_bytes)
-        lacks = _lacking(asked.may, wanted)
-        if lacks is not None:
-            raise _forbidden(lacks)
-        if wanted.webhook is not None and not self._may_ask(wanted.webhook):
-            what = f"{wanted.webhook!r} may not be asked: the setting webhooks.allow says who may (https, by default)"
-            raise Refused(400, "WEBHOOK_URL_REJECTED", what)
-        is_new = await self._subscriptions.create(asked.subscription, wanted, asked.url, asked.owner)
-        # Of one that is there already, more may be linked than was asked for.
-        return 201 if is_new else 200, await self._about(asked, await self._known(asked))
-
-    async def _read(self, asked: Control) -> Answer:
-        return 200, await self._about(asked, await self._known(asked))
-
-    async def _delete(self, asked: Control) -> Answer:
-        known = await self._subscriptions.fresh(asked.subscription)
-        if known is not None:  # Also one that was begun, and never came to be.
+    async def delete(self, name: str, principal: OnBehalfOf) -> None:
+        """Delete a subscription, or the log of one whose creation never completed."""
+        self._validate(name)
+        known = await self._service.fresh(name)
+        if known is not None:
             if known.made is not None:
-                _check(asked, known, changes=True)
-            await self._subscriptions.delete(asked.subscription)
-        return 204, None
+                _authorize_change(principal, known)
+            await self._service.delete(name)
 
-    async def _link(self, asked: Control) -> Answer:
-        paths = schemas.streams(asked.body, self._limits.max_path_bytes)
-        await self._known(asked, changes=True)
-        lacks = next((path for path in paths if not _grants(asked.may).allow("read", path)), None)
-        if lacks is not None:
-            raise _forbidden(f"read:{quote(lacks)}")
-        await self._subscriptions.link(asked.subscription, paths)
-        return 204, None
+    async def link(self, name: str, paths: Sequence[str], principal: OnBehalfOf) -> None:
+        """Link streams that the principal may read."""
+        self._validate(name)
+        paths = validation.normalize_paths(paths, self._max_path_bytes)
+        _authorize_change(principal, await self._service.there(name))
+        _require(_missing_read_scope(principal, paths))
+        await self._service.link(name, paths)
 
-    async def _unlink(self, asked: Control) -> Answer:
-        paths = schemas.streams(asked.body, self._limits.max_path_bytes)
-        await self._known(asked, changes=True)
-        await self._subscriptions.unlink(asked.subscription, paths)
-        return 204, None
+    async def unlink(self, name: str, paths: Sequence[str], principal: OnBehalfOf) -> None:
+        """Remove explicit links."""
+        self._validate(name)
+        paths = validation.normalize_paths(paths, self._max_path_bytes)
+        _authorize_change(principal, await self._service.there(name))
+        await self._service.unlink(name, paths)
 
-    async def _known(self, asked: Control, *, changes: bool = False) -> Known:
-        """The subscription, if who asks may work for it, or change it."""
-        known = await self._subscriptions.there(asked.subscription)
-        _check(asked, known, changes=changes)
-        return known
+    async def claim(self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str) -> LeaseGrant:
+        """Acquire the lease and issue a worker token for it."""
+        self._validate(name, idempotency_key)
+        validation.check_worker(worker)
+        _authorize(principal, await self._service.there(name))
+        lease, work, ttl_ms = await self._service.claim(name, worker, idempotency_key)
+        assert lease.wake is not None
+        expires_s = (self._clock.wall_ms() + TOKEN_MS) // 1000
+        token = (await self._keys.current()).token(name, lease.generation, expires_s)
+        streams = tuple(each.to_pending() for each in work)
+        return LeaseGrant(LeaseRef(name, lease.wake.id, lease.generation, token), streams, ttl_ms / 1000)
 
-    async def _about(self, asked: Control, known: Known) -> Any:
-        streams = await self._subscriptions.all_linked(known, MOST_SHOWN)
-        url = self._subscriptions.url_of(known.settled)
-        return schemas.about(_summary(asked, known), streams, (await self._keys.current()).id, url)
+    async def ack(self, lease: LeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool) -> bool:
+        """Acknowledge offsets. The worker token takes the place of scopes."""
+        self._validate(lease.subscription, idempotency_key)
+        token_generation = await self._token_generation(lease.subscription, lease.token)
+        validation.check_acks(acks)
+        return await self._service.ack(lease, token_generation, acks, idempotency_key, done=done)
 
-    # -------------------------------------------------------------------------------------------------------- workers
+    async def release(self, lease: LeaseRef, idempotency_key: str) -> None:
+        """End the lease without acknowledging anything."""
+        await self.ack(lease, (), idempotency_key, done=True)
 
-    async def _claim(self, asked: Control) -> Answer:
-        worker = schemas.worker(asked.body)
-        await self._known(asked)
-        lease, work, ttl_ms = await self._subscriptions.claim(asked.subscription, worker, asked.by)
-        until_s = (self._clock.wall_ms() + TOKEN_MS) // 1000
-        token = (await self._keys.current()).token(asked.subscription, lease.generation, until_s)
-        return 200, schemas.claimed(lease, token, work, ttl_ms)
+    async def verify_token(self, name: str, token: str) -> None:
+        """Check that a worker token is valid for a subscription."""
+        self._validate(name)
+        await self._token_generation(name, token)
 
-    async def _report(self, asked: Control) -> Answer:
-        generation = await self._generation(asked)
-        report = schemas.report(asked.body)
-        more = await self._subscriptions.report(asked.subscription, generation, report, asked.by)
-        return 200, {"ok": True, "next_wake": more}
+    async def signing_keys(self) -> list[SigningKey]:
+        """Return the published keys."""
+        return await self._keys.published()
 
-    async def _release(self, asked: Control) -> Answer:
-        generation = await self._generation(asked)
-        given = schemas.report(asked.body)
-        back = Report(given.wake_id, given.generation, [], done=True)
-        await self._subscriptions.report(asked.subscription, generation, back, asked.by)
-        return 204, None
+    def _validate(self, name: str, idempotency_key: str = "") -> None:
+        validation.check_size("idempotency_key", len(idempotency_key), validation.MAX_IDEMPOTENCY_KEY_BYTES)
+        validation.check_name(name, self._max_path_bytes)
 
-    async def _generation(self, asked: Control) -> int:
-        """That a worker's token is of."""
-        key = await self._keys.named(asked.token)
+    async def _token_generation(self, name: str, token: str) -> int:
+        """Verify a worker token and return the generation that it was issued for."""
+        key = await self._keys.find(token)
         if key is not None:
-            try:
-                name, generation = key.opened(asked.token, self._clock.wall_ms() // 1000)
-            except ValueError:
-                name, generation = "", 0
-            if name == asked.subscription:
-                return generation
-        raise Refused(401, "TOKEN_INVALID", "send the token that came with the work: Authorization: Bearer ...")
-
-    async def _published(self, _: Control) -> Answer:
-        return 200, {"keys": await self._keys.published()}
+            with suppress(ValueError):
+                subject, generation = key.verify(token, self._clock.wall_ms() // 1000)
+                if subject == name:
+                    return generation
+        raise SubscriptionError("TOKEN_INVALID", "send the token that came with the work: Authorization: Bearer ...")
 
 
-def _check_sizes(asked: Control) -> None:
-    for field, size, most in (
-        ("body", len(asked.body), MOST_BODY),
-        ("by", len(asked.by), MOST_BY),
-        ("url", len(asked.url), MOST_URL),
-    ):
-        if size > most:
-            raise BadRequest(field, f"is longer than {most} bytes", schemas.INVALID)
+def _summary(principal: OnBehalfOf, known: Known) -> SubscriptionInfo:
+    made, lease = known.settled, known.lease
+    return SubscriptionInfo(
+        id=known.id,
+        type=made.wanted.type,
+        status="failed" if lease.failing else "active",
+        pattern=made.wanted.pattern,
+        streams=(),
+        webhook=made.wanted.webhook if _owns(principal, known) else None,  # The URL may be a secret.
+        jwks_url=None,
+        wake_stream=made.wanted.wake_stream,
+        lease_s=made.wanted.lease_ttl_ms / 1000,
+        description=made.wanted.description,
+        pending=bool(known.pending),
+        holder=lease.wake.holder if lease.wake is not None else None,
+        generation=lease.generation,
+        created_at_ms=made.at_ms,
+        signing_key_id=None,
+    )
 
 
-async def _unknown(asked: Control) -> Answer:
-    raise Refused(400, schemas.INVALID, f"there is no operation {asked.operation!r}")
+# ------------------------------------------------------------------------------------------------------- authorization
 
 
-def _error(code: str, message: str, **details: object) -> dict[str, object]:
-    return {"error": {"code": code, "message": message, **details}}
+def _authorize(principal: OnBehalfOf, known: Known) -> None:
+    """Check that the principal may read the subscription and work for it."""
+    _require(_missing_scope(principal, known))
 
 
-@lru_cache(maxsize=256)
-def _grants(texts: tuple[str, ...]) -> Grants:
-    return Grants(texts)
+def _authorize_change(principal: OnBehalfOf, known: Known) -> None:
+    _authorize(principal, known)
+    if not _owns(principal, known):
+        raise SubscriptionError("FORBIDDEN", "it is somebody else's: only he and operators (admin) may change it")
 
 
-def _lacking(may: tuple[str, ...], wanted: Wanted) -> str | None:
-    """What somebody is not granted who wants something of a subscription: he may read all that it is to."""
+def _require(missing_scope: str | None) -> None:
+    if missing_scope is not None:
+        raise SubscriptionError("FORBIDDEN", f"this takes a token that allows {missing_scope}")
+
+
+def _owns(principal: OnBehalfOf, known: Known) -> bool:
+    owner = known.settled.owner
+    return owner is None or owner == principal.owner or _grants(principal.scopes).is_admin
+
+
+def _missing_scope(principal: OnBehalfOf, known: Known) -> str | None:
+    """Return a scope that the principal lacks for the spec or for a stream that was linked later."""
+    return _missing_scope_for_spec(principal, known.settled.wanted) or _missing_read_scope(principal, known.named)
+
+
+def _missing_read_scope(principal: OnBehalfOf, paths: Iterable[str]) -> str | None:
+    grants = _grants(principal.scopes)
+    return next((f"read:{quote(path)}" for path in paths if not grants.allow("read", path)), None)
+
+
+def _missing_scope_for_spec(principal: OnBehalfOf, wanted: Wanted) -> str | None:
     needed: list[tuple[Operation, str]] = [("read", path) for path in wanted.streams]
     if wanted.pattern is not None:
-        begins = patterns.beginning(wanted.pattern)
-        needed.append(("read", begins if begins == wanted.pattern else f"{begins}/" if begins else ""))
-        if begins and wanted.pattern.removeprefix(begins).startswith("/**"):  # Which may be nothing.
-            needed.append(("read", begins))
+        prefix = patterns.beginning(wanted.pattern)
+        needed.append(("read", prefix if prefix == wanted.pattern else f"{prefix}/" if prefix else ""))
+        if prefix and wanted.pattern.removeprefix(prefix).startswith("/**"):  # `**` also matches zero segments.
+            needed.append(("read", prefix))
     if wanted.wake_stream is not None:
-        # No pattern finds it any more, whoever's it is: who may only append there must not do that to others.
+        # A wake stream is hidden from every subscription's pattern. The append scope alone must not allow that.
         needed += [("create", wanted.wake_stream), ("append", wanted.wake_stream)]
-    grants = _grants(may)
+    grants = _grants(principal.scopes)
     return next((f"{each}:{quote(path) or '*'}" for each, path in needed if not grants.allow(each, path)), None)
 
 
-def _lacks(may: tuple[str, ...], known: Known) -> str | None:
-    """The same of one that is there, to which streams were linked since."""
-    grants = _grants(may)
-    linked = next((f"read:{quote(path)}" for path in known.named if not grants.allow("read", path)), None)
-    return _lacking(may, known.settled.wanted) or linked
-
-
-def _check(asked: Control, known: Known, *, changes: bool) -> None:
-    lacks = _lacks(asked.may, known)
-    if lacks is not None:
-        raise _forbidden(lacks)
-    if changes and not _owns(asked, known):
-        raise Refused(403, "FORBIDDEN", "it is somebody else's: only he and operators (admin) may change it")
-
-
-def _owns(asked: Control, known: Known) -> bool:
-    owner = known.settled.owner
-    return owner is None or owner == asked.owner or _grants(asked.may).is_admin
-
-
-def _summary(asked: Control, known: Known) -> Mapping[str, Any]:
-    """What is told of it. Where a webhook is may be a secret."""
-    shown = schemas.summary(known.id, known.settled, known.lease, pending=bool(known.pending))
-    return {**shown, "webhook": {"url": None}} if shown["webhook"] and not _owns(asked, known) else shown
-
-
-def _forbidden(lacks: str) -> Refused:
-    return Refused(403, "FORBIDDEN", f"this takes a token that allows {lacks}")
+@lru_cache(maxsize=256)
+def _grants(scopes: tuple[str, ...]) -> Grants:
+    return Grants(scopes)

@@ -10,6 +10,8 @@ Times are cluster time, in milliseconds.
 import msgspec
 from msgspec.structs import replace
 
+from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
+
 FIRST_RETRY_MS, LAST_RETRY_MS = 1_000, 60_000
 """PROTOCOL 7.1."""
 JITTER = 0.2
@@ -44,14 +46,6 @@ class Lease(msgspec.Struct, frozen=True, omit_defaults=True):
     """The request that ended the last wake."""
 
 
-class Refused(Exception):  # its code is the protocol's
-    """What a worker asked for cannot be; nothing changed."""
-
-    def __init__(self, status: int, code: str, message: str, **details: object) -> None:
-        super().__init__(message)
-        self.status, self.code, self.details = status, code, details
-
-
 def woken(lease: Lease, wake_id: str, now_ms: int) -> Lease:
     """There is something to do, and nobody does it: a wake begins."""
     assert lease.wake is None
@@ -67,20 +61,21 @@ def claimed(lease: Lease, worker: str, wake_id: str, now_ms: int, ttl_ms: int, *
     if wake is not None and wake.holder is not None and now_ms < wake.due_ms:
         if by and wake.by == by:
             return replace(lease, wake=replace(wake, due_ms=now_ms + ttl_ms))  # He begins only now.
-        details = {"current_holder": wake.holder, "generation": lease.generation}
-        raise Refused(409, "ALREADY_CLAIMED", f"{wake.holder!r} works on it", **details)
+        raise SubscriptionError(
+            "ALREADY_CLAIMED", f"{wake.holder!r} works on it", holder=wake.holder, generation=lease.generation
+        )
     if not pending:
-        raise Refused(409, "NO_PENDING_WORK", "there is nothing to do")
+        raise SubscriptionError("NO_PENDING_WORK", "there is nothing to do")
     if wake is None or wake.holder is not None:
         return Lease(lease.generation + 1, Wake(wake_id, now_ms + ttl_ms, worker, by=by))
     return Lease(lease.generation, replace(wake, holder=worker, due_ms=now_ms + ttl_ms, by=by))
 
 
 def check(lease: Lease, generation: int, wake_id: str) -> Wake:
-    """The wake that a worker speaks of. Raises Refused: it is over, whoever has the next one (PROTOCOL 7.3)."""
+    """Return the wake that a worker refers to. Raises ``FENCED`` if it has ended (PROTOCOL 7.3)."""
     wake = lease.wake
     if wake is None or (lease.generation, wake.id) != (generation, wake_id):
-        raise Refused(409, "FENCED", "this wake is over", generation=lease.generation)
+        raise SubscriptionError("FENCED", "this wake is over", generation=lease.generation)
     return wake
 
 

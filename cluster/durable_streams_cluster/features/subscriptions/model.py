@@ -5,11 +5,15 @@ it may be read from any place on, and some of it twice.
 """
 
 from collections.abc import Iterator, Mapping
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
+from durable_streams_client.types import PendingStream
 from durable_streams_cluster.features.subscriptions.leases import Lease
+
+NEVER_ACKED = "-1"
+"""The acknowledged offset of a stream of which nothing is processed yet (PROTOCOL 8)."""
 
 
 class Wanted(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -47,6 +51,28 @@ class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Bytes."""
     explicit: bool = False
     """It was named, and not found by the pattern."""
+
+
+class Linked(NamedTuple):
+    """A linked stream and the subscription's progress in it."""
+
+    path: str
+    explicit: bool
+    acked: str
+    """The acknowledged offset."""
+    tail: str
+    """The tail offset, or empty if the stream does not exist."""
+    link: Link
+    """The link that would acknowledge everything up to the tail."""
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the stream has unacknowledged data."""
+        return self.link.acked > 0 and self.tail != self.acked
+
+    def to_pending(self) -> PendingStream:
+        """Return the part that a worker receives."""
+        return PendingStream(self.path, self.explicit, self.acked, self.tail)
 
 
 class Change(msgspec.Struct, frozen=True, omit_defaults=True):

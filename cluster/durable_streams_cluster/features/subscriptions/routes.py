@@ -1,90 +1,182 @@
-"""Subscriptions over HTTP: which request asks for what (PROTOCOL 6, 7)."""
+"""The HTTP API of subscriptions: routing, JSON bodies and status codes (PROTOCOL 6, 7)."""
 
-import json
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from random import Random
-from typing import NamedTuple
+from typing import Literal, NamedTuple, TypeVar
 from urllib.parse import unquote
 
-from durable_streams_cluster.api.interface import Control, Controls
+from durable_streams_client.types import LeaseRef, OnBehalfOf
+from durable_streams_cluster.features.subscriptions import schemas, validation
+from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
+from durable_streams_cluster.features.subscriptions.interface import SubscriptionApi
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import paths, responses
 from durable_streams_cluster.http_api.extensions import Gateway, Request
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.responses import Response
 
-JSON, KEYS = b"application/json", b"application/jwk-set+json"
-SOON = b"public, max-age=300"
-"""So long keys may be kept (PROTOCOL 6.5)."""
-OF_WORKERS = ("report", "release")
-"""Who asks for these shows what he was told with his work, and nothing else."""
+JSON, JWK_SET = b"application/json", b"application/jwk-set+json"
+JWKS_CACHE_CONTROL = b"public, max-age=300"
+"""PROTOCOL 6.5."""
+WORKER_OPERATIONS = ("ack", "release")
+"""These are authorized by the worker token alone."""
+_STATUS: Mapping[str, int] = {
+    "INVALID_REQUEST": 400,
+    "WEBHOOK_URL_REJECTED": 400,
+    "TOKEN_INVALID": 401,
+    "FORBIDDEN": 403,
+    "SUBSCRIPTION_NOT_FOUND": 404,
+}
+"""Every other error code is a 409."""
+
+T = TypeVar("T")
+Operation = Literal["list", "create", "read", "delete", "link", "unlink", "claim", "ack", "release", "keys"]
 
 
-class _Route(NamedTuple):
-    operation: str
+class Route(NamedTuple):
+    """The operation that a method and a path select."""
+
+    operation: Operation
     name: str = ""
-    stream: str | None = None
-    """Which one is to be linked no more."""
+    stream: str = ""
+    """The path to unlink."""
 
 
-class ControlApi:
-    """See ``apis.Api``."""
+@dataclass(frozen=True, kw_only=True)
+class RoutedRequest:
+    """An authenticated HTTP request whose body is not decoded yet."""
 
-    def __init__(self, gateway: Gateway, controls: Controls, rng: Random) -> None:
+    route: Route
+    body: bytes
+    principal: OnBehalfOf
+    worker_token: str
+    base_url: str
+    idempotency_key: str
+
+
+class JsonHandler:
+    """Translates between HTTP bodies and statuses and the typed API."""
+
+    def __init__(self, api: SubscriptionApi, max_path_bytes: int) -> None:
+        self._api = api
+        self._max_path_bytes = max_path_bytes
+
+    async def handle(self, request: RoutedRequest) -> tuple[int, bytes]:
+        """Execute a request and return the status and body of its response. May raise ``ClusterError``."""
+        try:
+            if request.route.operation != "unlink":  # It ignores its body.
+                validation.check_size("body", len(request.body), validation.MAX_REQUEST_BYTES)
+            validation.check_size("url", len(request.base_url), validation.MAX_URL_BYTES)
+            return await self._execute(request)
+        except SubscriptionError as error:
+            return _STATUS.get(error.code, 409), schemas.encode_error(error)
+
+    async def _execute(self, request: RoutedRequest) -> tuple[int, bytes]:
+        api, name, principal, key = self._api, request.route.name, request.principal, request.idempotency_key
+        match request.route.operation:
+            case "list":
+                return 200, schemas.encode_list(await api.list_all(principal))
+            case "create":
+                spec = await self._decode(request, schemas.decode_spec)
+                info, created = await api.create(name, spec, principal, request.base_url)
+                return 201 if created else 200, schemas.encode_subscription(info)
+            case "read":
+                return 200, schemas.encode_subscription(await api.get(name, principal))
+            case "delete":
+                await api.delete(name, principal)
+            case "link":
+                await api.link(name, await self._decode(request, schemas.decode_paths), principal)
+            case "unlink":
+                await api.unlink(name, [request.route.stream], principal)
+            case "claim":
+                worker = await self._decode(request, schemas.decode_worker)
+                return 200, schemas.encode_grant(await api.claim(name, worker, principal, key))
+            case "ack" | "release":
+                body = await self._decode(request, schemas.decode_ack)
+                lease = LeaseRef(name, body.wake_id, body.generation, request.worker_token)
+                if request.route.operation == "ack":
+                    return 200, schemas.encode_acked(
+                        next_wake=await api.ack(lease, body.stream_acks(), key, done=body.done)
+                    )
+                await api.release(lease, key)
+            case "keys":
+                return 200, schemas.encode_jwks(await api.signing_keys())
+        return 204, b""
+
+    async def _decode(self, request: RoutedRequest, decode: Callable[[bytes], T]) -> T:
+        """Decode the body. An invalid name or worker token takes precedence over a malformed body."""
+        try:
+            return decode(request.body)
+        except SubscriptionError:
+            validation.check_name(request.route.name, self._max_path_bytes)
+            if request.route.operation in WORKER_OPERATIONS:
+                await self._api.verify_token(request.route.name, request.worker_token)
+            raise
+
+
+class SubscriptionRoutes:
+    """The HTTP sub-API below ``/v1/stream/__ds/``."""
+
+    def __init__(self, gateway: Gateway, *, handler: JsonHandler, rng: Random) -> None:
         self._gateway = gateway
-        self._controls = controls
+        self._handler = handler
         self._rng = rng
 
     def drain(self) -> None:
-        """See ``apis.Api``: nothing goes on."""
+        """Do nothing: these routes have no long-lived responses."""
 
     async def serve(self, request: Request) -> Response | None:
-        """See ``apis.Api``."""
-        found = _routes(request.path[len(paths.CONTROL) :].decode("latin-1"))
-        method = "GET" if request.method == "HEAD" else request.method
-        route = found.get(method)
+        """Route, authenticate and execute a request."""
+        routes = _routes(request.path[len(paths.CONTROL) :].decode("latin-1"))
+        route = routes.get("GET" if request.method == "HEAD" else request.method)
         if route is None:
-            return _no_route(", ".join(found))
+            return _no_route(", ".join(routes))
         headers = h.index(request.headers)
-        may: tuple[str, ...] = ()
-        owner, token = None, ""
-        if route.operation in OF_WORKERS:
-            scheme, _, given = headers.get(b"authorization", b"").decode("latin-1").partition(" ")
-            token = given.strip() if scheme.lower() == "bearer" else ""
+        principal, token = OnBehalfOf((), None), ""
+        if route.operation in WORKER_OPERATIONS:
+            scheme, _, credentials = headers.get(b"authorization", b"").decode("latin-1").partition(" ")
+            token = credentials.strip() if scheme.lower() == "bearer" else ""
         elif route.operation != "keys":
-            who = await self._gateway.who(request.scope, headers)
-            may, owner = who.grants.texts, who.owner()
-        body = await self._gateway.body(headers, request.receive)
-        if route.stream is not None:
-            body = json.dumps({"streams": [route.stream]}).encode()
-        url = (request.origin + paths.PREFIX[:-1]).decode("latin-1")
-        by = self._rng.randbytes(8).hex()
-        told = await self._controls.control(Control(route.operation, route.name, body, token, url, may, owner, by))
-        caching = SOON if route.operation == "keys" and told.status == 200 else b"no-store"
-        kind = [(b"content-type", KEYS if route.operation == "keys" else JSON)] if told.body else []
-        return Response(told.status, [*COMMON, *kind, (b"cache-control", caching)], told.body)
+            caller = await self._gateway.who(request.scope, headers)
+            principal = OnBehalfOf(caller.grants.texts, caller.owner())
+        status, body = await self._handler.handle(
+            RoutedRequest(
+                route=route,
+                body=await self._gateway.body(headers, request.receive),
+                principal=principal,
+                worker_token=token,
+                base_url=(request.origin + paths.PREFIX[:-1]).decode("latin-1"),
+                # A gateway resends the RPC with this key if its connection to a node fails.
+                idempotency_key=self._rng.randbytes(8).hex(),
+            )
+        )
+        caching = JWKS_CACHE_CONTROL if route.operation == "keys" and status == 200 else b"no-store"
+        content_type = [(b"content-type", JWK_SET if route.operation == "keys" else JSON)] if body else []
+        return Response(status, [*COMMON, *content_type, (b"cache-control", caching)], body)
 
 
-def _routes(path: str) -> dict[str, _Route]:
-    """What may be asked for there, by method."""
+def _routes(path: str) -> dict[str, Route]:
+    """Return the routes of a path, by method."""
     parts = path.split("/")
     name, rest = unquote(parts[1]) if len(parts) > 1 else "", parts[2:]
     match parts[0], rest:
         case "jwks.json", [] if len(parts) == 1:
-            return {"GET": _Route("keys")}
+            return {"GET": Route("keys")}
         case "subscriptions", [] if not name:
-            return {"GET": _Route("list")}
+            return {"GET": Route("list")}
         case "subscriptions", []:
-            return {"GET": _Route("read", name), "PUT": _Route("create", name), "DELETE": _Route("delete", name)}
+            return {"GET": Route("read", name), "PUT": Route("create", name), "DELETE": Route("delete", name)}
         case "subscriptions", ["streams"]:
-            return {"POST": _Route("link", name)}
+            return {"POST": Route("link", name)}
         case "subscriptions", ["streams", *stream]:
-            return {"DELETE": _Route("unlink", name, unquote("/".join(stream)))}
+            return {"DELETE": Route("unlink", name, unquote("/".join(stream)))}
         case "subscriptions", ["claim"]:
-            return {"POST": _Route("claim", name)}
+            return {"POST": Route("claim", name)}
         case "subscriptions", ["callback" | "ack"]:
-            return {"POST": _Route("report", name)}
+            return {"POST": Route("ack", name)}
         case "subscriptions", ["release"]:
-            return {"POST": _Route("release", name)}
+            return {"POST": Route("release", name)}
         case _:
             return {}
 

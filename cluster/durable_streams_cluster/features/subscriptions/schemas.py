@@ -1,252 +1,226 @@
-"""What is asked of subscriptions, as the protocol writes it, in one form (PROTOCOL 6.2, 7.1, 7.2). Pure.
+"""The protocol's JSON documents: requests, responses, wake events and webhook bodies (PROTOCOL 6, 7).
 
-What is told of subscriptions, as the protocol writes it (PROTOCOL 6.3, 7.1, 7.2). Pure.
+The ``decode_`` functions check only the structure of a document. ``validation`` checks its values.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+import base64
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import quote
 
 import msgspec
 
-from durable_streams_cluster.api import validation
-from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.features.subscriptions import patterns
+from durable_streams_client import types
+from durable_streams_cluster.features.subscriptions import validation
+from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.leases import Lease
-from durable_streams_cluster.features.subscriptions.model import Link, Made, Wanted
+from durable_streams_cluster.features.subscriptions.model import Linked
 
-INVALID = "INVALID_REQUEST"
-LEASES_MS = 1_000, 600_000
-"""The shortest and the longest lease."""
-MOST_ID = 256
-"""Characters of a subscription's name, a worker's, and of what describes a subscription, four times as many."""
-MOST_NAMED = 1_000
-"""Streams that are named in one request, to link them or to say that they are done."""
+ALGORITHM = "EdDSA"
+"""The JOSE algorithm of the signing keys."""
 
 T = TypeVar("T")
+
+_encode = msgspec.json.Encoder().encode
 
 
 class _Webhook(msgspec.Struct):
     url: str
 
 
-class _Wanted(msgspec.Struct):
-    type: Literal["webhook", "pull-wake"]
+class _CreateBody(msgspec.Struct):
+    type: types.SubscriptionType
     pattern: str | None = None
     streams: list[str] = []
     webhook: _Webhook | None = None
     wake_stream: str | None = None
-    lease_ttl_ms: int = 30_000
+    lease_ttl_ms: int = types.DEFAULT_LEASE_MS
     description: str | None = None
 
 
-class _Streams(msgspec.Struct):
+class _LinkBody(msgspec.Struct):
     streams: list[str]
 
 
-class _Claim(msgspec.Struct):
+class _ClaimBody(msgspec.Struct):
     worker: str
 
 
-class Ack(msgspec.Struct, frozen=True):
-    """All of a stream up to there is done."""
-
+class _Ack(msgspec.Struct):
     offset: str
     stream: str = ""
     path: str = ""
-    """Another name for it, which others take."""
+    """An alias of ``stream`` that other servers accept."""
 
 
-class Report(msgspec.Struct, frozen=True):
-    """What a worker says of a wake."""
+class AckBody(msgspec.Struct):
+    """The body of an ack, a callback or a release."""
 
     wake_id: str
     generation: int
-    acks: list[Ack] = []
+    acks: list[_Ack] = []
+    done: bool = False
+
+    def stream_acks(self) -> list[types.StreamAck]:
+        """Return the acknowledged offsets."""
+        return [types.StreamAck(each.stream or each.path, each.offset) for each in self.acks]
+
+
+class _WebhookResponse(msgspec.Struct):
     done: bool = False
 
 
-def wanted(body: bytes, max_path_bytes: int) -> Wanted:
-    """A subscription. Raises BadRequest."""
-    given = _read(body, _Wanted)
-    if given.type == "webhook" and given.webhook is None:
-        raise BadRequest("webhook", 'is needed for a webhook: {"url": "https://..."}', INVALID)
-    if given.type == "pull-wake" and not given.wake_stream:
-        raise BadRequest("wake_stream", "is needed for pull-wake: the stream in which workers hear of work", INVALID)
-    if not LEASES_MS[0] <= given.lease_ttl_ms <= LEASES_MS[1]:
-        raise BadRequest("lease_ttl_ms", f"must be an integer from {LEASES_MS[0]} to {LEASES_MS[1]}", INVALID)
-    if given.description is not None and len(given.description) > 4 * MOST_ID:
-        raise BadRequest("description", f"is longer than {4 * MOST_ID} characters", INVALID)
-    pattern = (given.pattern or "").strip("/") or None
-    streams = _paths(given.streams, max_path_bytes)
-    if pattern is None and not streams:
-        raise BadRequest("pattern", "or streams is needed: what is this subscription to?", INVALID)
-    if pattern is not None:
-        try:
-            _path(patterns.check(pattern), "pattern", max_path_bytes)
-        except ValueError as error:
-            raise BadRequest("pattern", str(error), INVALID) from None
-    wake_stream = _path(given.wake_stream or "", "wake_stream", max_path_bytes) if given.type == "pull-wake" else None
-    if wake_stream in streams:
-        raise BadRequest("wake_stream", "is one of streams: each wake would ask for the next one", INVALID)
-    webhook = given.webhook.url if given.type == "webhook" and given.webhook is not None else None
-    return Wanted(given.type, pattern, streams, webhook, wake_stream, given.lease_ttl_ms, given.description)
+# ------------------------------------------------------------------------------------------------------------ requests
 
 
-def streams(body: bytes, max_path_bytes: int) -> tuple[str, ...]:
-    """Streams that are to be linked. Raises BadRequest."""
-    return _paths(_read(body, _Streams).streams, max_path_bytes)
+def decode_spec(body: bytes) -> types.SubscriptionSpec:
+    """Decode the body of a create request."""
+    document = _decode(body, _CreateBody)
+    return types.SubscriptionSpec(
+        type=document.type,
+        pattern=document.pattern,
+        streams=tuple(document.streams),
+        webhook=document.webhook.url if document.webhook is not None else None,
+        wake_stream=document.wake_stream,
+        lease_ttl_ms=document.lease_ttl_ms,
+        description=document.description,
+    )
 
 
-def worker(body: bytes) -> str:
-    """Who wants to work. Raises BadRequest."""
-    found = _read(body, _Claim).worker
-    if not 0 < len(found) <= MOST_ID:
-        raise BadRequest("worker", f"must have 1 to {MOST_ID} characters", INVALID)
-    return found
+def decode_paths(body: bytes) -> list[str]:
+    """Decode the body of a link request."""
+    return _decode(body, _LinkBody).streams
 
 
-def report(body: bytes) -> Report:
-    """What a worker says. Raises BadRequest."""
-    found = _read(body, Report)
-    if len(found.acks) > MOST_NAMED:
-        raise BadRequest("acks", f"has more than {MOST_NAMED} streams", INVALID)
-    return found
+def decode_worker(body: bytes) -> str:
+    """Decode the body of a claim request."""
+    return _decode(body, _ClaimBody).worker
 
 
-def _paths(given: list[str], max_bytes: int) -> tuple[str, ...]:
-    if len(given) > MOST_NAMED:
-        raise BadRequest("streams", f"names more than {MOST_NAMED} streams: use a pattern", INVALID)
-    return tuple(sorted({_path(each, "streams", max_bytes) for each in given}))
+def decode_ack(body: bytes) -> AckBody:
+    """Decode the body of an ack, a callback or a release."""
+    document = _decode(body, AckBody)
+    validation.check_acks(document.acks)  # A release drops its acks, so nothing else would check them.
+    return document
 
 
-def _path(given: str, field: str, max_bytes: int) -> str:
-    try:
-        return validation.stream_path(given.strip("/"), field, max_bytes)
-    except BadRequest as error:
-        raise BadRequest(field, error.rule, INVALID) from None
-
-
-def _read(body: bytes, kind: type[T]) -> T:
+def _decode(body: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body or b"{}", type=kind)
-    except (msgspec.DecodeError, RecursionError) as error:  # What is said of its parts, too.
-        raise BadRequest("body", f"is not what is asked for: {error}", INVALID) from None
+    except (msgspec.DecodeError, RecursionError) as error:  # DecodeError includes schema violations.
+        raise validation.invalid("body", f"is not what is asked for: {error}") from None
 
 
-NEVER_ACKED = "-1"
-"""Of a stream of which nothing was done yet: where readers begin (PROTOCOL 8)."""
-
-encode = msgspec.json.Encoder().encode
+# ----------------------------------------------------------------------------------------------------------- responses
 
 
-class _Answer(msgspec.Struct):
-    done: bool = False
+def encode_subscription(info: types.SubscriptionInfo) -> bytes:
+    """Encode a subscription with its streams (PROTOCOL 6.3)."""
+    return _encode({**_summary(info), "streams": [_linked_stream(each) for each in info.streams]})
 
 
-_decode = msgspec.json.Decoder(_Answer).decode
+def encode_list(subscriptions: Iterable[types.SubscriptionInfo]) -> bytes:
+    """Encode a list of subscriptions."""
+    return _encode({"subscriptions": [_summary(each) for each in subscriptions]})
 
 
-class Linked(NamedTuple):
-    """A stream, and how much of it is done."""
-
-    path: str
-    explicit: bool
-    """It was named, and not found by the pattern."""
-    acked: str
-    """Offset."""
-    tail: str
-    """Offset; empty: there is no such stream."""
-    link: Link
-    """What says that all of it is done."""
-
-    @property
-    def is_pending(self) -> bool:
-        """Whether there is something to do."""
-        return self.link.acked > 0 and self.tail != self.acked
+def encode_grant(grant: types.LeaseGrant) -> bytes:
+    """Encode the response to a claim (PROTOCOL 7.2)."""
+    return _encode(
+        {
+            "wake_id": grant.lease.wake_id,
+            "generation": grant.lease.generation,
+            "token": grant.lease.token,
+            "streams": [_pending_stream(each) for each in grant.streams],
+            "lease_ttl_ms": round(grant.lease_s * 1000),
+        }
+    )
 
 
-def event(name: str, path: str, generation: int, now_ms: int) -> bytes:
-    """What stands in the wake stream. ``path``: a stream with something to do; ``now_ms``: Unix."""
-    return encode({"type": "wake", "subscription_id": name, "stream": path, "generation": generation, "ts": now_ms})
+def encode_acked(*, next_wake: bool) -> bytes:
+    """Encode the response to an ack or a callback."""
+    return _encode({"ok": True, "next_wake": next_wake})
 
 
-def claimed(lease: Lease, token: str, work: Iterable[Linked], ttl_ms: int) -> Mapping[str, Any]:
-    """What a worker is told who has claimed it."""
-    assert lease.wake is not None
+def encode_jwks(keys: Sequence[types.SigningKey]) -> bytes:
+    """Encode a JWK set (PROTOCOL 6.5)."""
+    usage = {"use": "sig", "alg": ALGORITHM}
+    return _encode({"keys": [{**public_jwk(key.public_key), "kid": key.id, **usage} for key in keys]})
+
+
+def public_jwk(public_key: bytes) -> dict[str, str]:
+    """Return the required members of an Ed25519 JWK (RFC 8037)."""
+    return {"crv": "Ed25519", "kty": "OKP", "x": base64url(public_key)}
+
+
+def base64url(data: bytes) -> str:
+    """Encode base64url without padding."""
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+
+
+def encode_error(error: SubscriptionError) -> bytes:
+    """Encode a rejection."""
+    fields = {"code": error.code, "message": str(error), "current_holder": error.holder, "generation": error.generation}
+    return _encode({"error": {name: value for name, value in fields.items() if value is not None}})
+
+
+def _summary(info: types.SubscriptionInfo) -> dict[str, Any]:
+    webhook: dict[str, Any] = {"url": info.webhook}
+    if info.signing_key_id is not None:
+        webhook["signing"] = {"alg": "ed25519", "kid": info.signing_key_id, "jwks_url": info.jwks_url}
+    created_at = datetime.fromtimestamp(info.created_at_ms / 1000, UTC).isoformat(timespec="milliseconds")
     return {
-        "wake_id": lease.wake.id,
-        "generation": lease.generation,
-        "token": token,
-        "streams": _work(work),
-        "lease_ttl_ms": ttl_ms,
+        "id": info.id,
+        "subscription_id": info.id,
+        "type": info.type,
+        "pattern": info.pattern,
+        "webhook": webhook if info.type == "webhook" else None,
+        "wake_stream": info.wake_stream,
+        "lease_ttl_ms": round(info.lease_s * 1000),
+        "pending": info.pending,
+        "status": info.status,
+        "generation": info.generation,
+        "holder": info.holder,
+        "created_at": created_at.replace("+00:00", "Z"),
+        "description": info.description,
     }
 
 
-def webhook(name: str, url: str, lease: Lease, token: str, work: Iterable[Linked]) -> bytes:
-    """What a webhook is told. ``url``: what URLs of streams begin with for it."""
+def _linked_stream(stream: types.LinkedStream) -> dict[str, Any]:
+    return {"path": stream.path, "link_type": "explicit" if stream.explicit else "glob", "acked_offset": stream.offset}
+
+
+def _pending_stream(stream: types.PendingStream) -> dict[str, Any]:
+    return {**_linked_stream(stream), "tail_offset": stream.tail, "has_pending": True}
+
+
+# --------------------------------------------------------------------------------------------------------------- wakes
+
+
+def encode_wake_event(name: str, path: str, generation: int, now_ms: int) -> bytes:
+    """Encode an event for the wake stream. ``path`` is one stream with pending data, and ``now_ms`` is Unix time."""
+    return _encode({"type": "wake", "subscription_id": name, "stream": path, "generation": generation, "ts": now_ms})
+
+
+def encode_webhook(name: str, base_url: str, lease: Lease, token: str, work: Iterable[Linked]) -> bytes:
+    """Encode the body of a webhook request (PROTOCOL 7.1)."""
     assert lease.wake is not None
-    return encode(
+    return _encode(
         {
             "subscription_id": name,
             "wake_id": lease.wake.id,
             "generation": lease.generation,
-            "streams": _work(work),
-            "callback_url": f"{url}/__ds/subscriptions/{quote(name, safe='')}/callback",
+            "streams": [_pending_stream(each.to_pending()) for each in work],
+            "callback_url": f"{base_url}/__ds/subscriptions/{quote(name, safe='')}/callback",
             "callback_token": token,
         }
     )
 
 
-def is_done(answer: bytes) -> bool:
-    """Whether a webhook says that all is done which it was told of."""
+def is_done(webhook_response: bytes) -> bool:
+    """Return whether a webhook's response acknowledges all the work in its request."""
     try:
-        return _decode(answer).done
+        return msgspec.json.decode(webhook_response, type=_WebhookResponse).done
     except (ValueError, RecursionError):
         return False
-
-
-def about(summary: Mapping[str, Any], streams: Sequence[Linked], key: str, url: str) -> Mapping[str, Any]:
-    """What is told to who asks for a subscription.
-
-    Args:
-        summary: Of ``summary``.
-        streams: That are linked.
-        key: The name of the one that signs now.
-        url: What URLs of streams begin with.
-
-    """
-    webhook = summary["webhook"]
-    if webhook is not None:
-        webhook = {**webhook, "signing": {"alg": "ed25519", "kid": key, "jwks_url": f"{url}/__ds/jwks.json"}}
-    return {**summary, "streams": [_linked(each) for each in streams], "webhook": webhook}
-
-
-def summary(name: str, made: Made, lease: Lease, *, pending: bool) -> Mapping[str, Any]:
-    """What is told of one among many."""
-    created = datetime.fromtimestamp(made.at_ms / 1000, UTC).isoformat(timespec="milliseconds")
-    return {
-        "id": name,
-        "subscription_id": name,
-        "type": made.wanted.type,
-        "pattern": made.wanted.pattern,
-        "webhook": {"url": made.wanted.webhook} if made.wanted.webhook is not None else None,
-        "wake_stream": made.wanted.wake_stream,
-        "lease_ttl_ms": made.wanted.lease_ttl_ms,
-        "pending": pending,
-        "status": "failed" if lease.failing else "active",
-        "generation": lease.generation,
-        "holder": lease.wake.holder if lease.wake is not None else None,
-        "created_at": created.replace("+00:00", "Z"),
-        "description": made.wanted.description,
-    }
-
-
-def _linked(linked: Linked) -> dict[str, Any]:
-    link_type = "explicit" if linked.explicit else "glob"
-    return {"path": linked.path, "link_type": link_type, "acked_offset": linked.acked}
-
-
-def _work(work: Iterable[Linked]) -> list[dict[str, Any]]:
-    return [{**_linked(each), "tail_offset": each.tail, "has_pending": True} for each in work]

@@ -12,15 +12,16 @@ from random import Random
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from durable_streams_client.types import LeaseRef, StreamAck
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import OutcomeUnknown
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import leases, model
+from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.index import LOGS, SLICE, Known, Subscribed, done
-from durable_streams_cluster.features.subscriptions.leases import Lease, Refused
-from durable_streams_cluster.features.subscriptions.model import Change, Link, Made, Wanted, encode
-from durable_streams_cluster.features.subscriptions.schemas import NEVER_ACKED, Ack, Linked, Report
+from durable_streams_cluster.features.subscriptions.leases import Lease
+from durable_streams_cluster.features.subscriptions.model import NEVER_ACKED, Change, Link, Linked, Made, Wanted, encode
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.streams import offsets, read
 from durable_streams_cluster.streams.commands import Append, Create, Delete
@@ -39,11 +40,11 @@ TRIES = 50
 
 T = TypeVar("T")
 Decide = Callable[[Known], tuple[Change | None, T]]
-"""What to write, None: nothing; and what is answered once that is stored. Raises Refused."""
+"""What to write, None: nothing; and what is answered once that is stored. Raises SubscriptionError."""
 
 
 class Subscriptions:
-    """Of one node. Every call may raise ``ClusterError``, and Refused."""
+    """Of one node. Every call may raise ``ClusterError``, and SubscriptionError."""
 
     def __init__(
         self,
@@ -87,11 +88,11 @@ class Subscriptions:
             if known is not None and known.made is not None:
                 if known.made.wanted != wanted:
                     what = f"there is another subscription {name!r}: delete it first, or choose another name"
-                    raise Refused(409, "SUBSCRIPTION_ALREADY_EXISTS", what)
+                    raise SubscriptionError("SUBSCRIPTION_ALREADY_EXISTS", what)
                 return False
             if known is None:
                 if len(self.subscribed.by_name) >= MOST:
-                    raise Refused(409, "TOO_MANY_SUBSCRIPTIONS", f"there are {MOST} already")
+                    raise SubscriptionError("TOO_MANY_SUBSCRIPTIONS", f"there are {MOST} already")
                 await self._streams.create(Create(LOGS + name, JSON, None, None, False, b"", None, owner=owner))
                 continue
             made = Made(wanted, self._clock.wall_ms(), url, owner)
@@ -136,14 +137,16 @@ class Subscriptions:
             for path in paths:
                 link = known.links.get(path)
                 if path == known.settled.wanted.wake_stream:
-                    raise Refused(400, "INVALID_REQUEST", f"{path!r} is the wake stream: each wake would ask for more")
+                    raise SubscriptionError(
+                        "INVALID_REQUEST", f"{path!r} is the wake stream: each wake would ask for more"
+                    )
                 if link is not None and link.explicit:
                     continue
                 linked = self.linked(known, path) if self.subscribed.concerns(known, path) else None
                 links[path] = self._at_tail(path, explicit=True) if linked is None else _named(link, linked)
             if len(known.named) + len(links) > MOST_NAMED:
                 why = f"a subscription names at most {MOST_NAMED} streams: give it a pattern, or make another one"
-                raise Refused(400, "INVALID_REQUEST", why)
+                raise SubscriptionError("INVALID_REQUEST", why)
             return Change(links=links) if links else None, None
 
         await self.change(name, decide, fresh=True)
@@ -163,53 +166,59 @@ class Subscriptions:
 
     # -------------------------------------------------------------------------------------------------------- workers
 
-    async def claim(self, name: str, worker: str, by: str) -> tuple[Lease, list[Linked], int]:
+    async def claim(self, name: str, worker: str, idempotency_key: str) -> tuple[Lease, list[Linked], int]:
         """Take what there is to do: the lease, the streams, and how long it lasts (ms) (PROTOCOL 7.2).
 
-        ``by``: see ``leases.claimed``.
+        See ``leases.claimed`` for the idempotency key.
         """
         wake_id = self.new_wake()
 
         def decide(known: Known) -> tuple[Change | None, tuple[Lease, list[Linked], int]]:
             wanted = known.settled.wanted
             if wanted.type != "pull-wake":
-                raise Refused(400, "INVALID_REQUEST", "nobody claims what a webhook is told of")
+                raise SubscriptionError("INVALID_REQUEST", "nobody claims what a webhook is told of")
             pending, ttl_ms = self.subscribed.has_pending(known), wanted.lease_ttl_ms
-            lease = leases.claimed(known.lease, worker, wake_id, self.now_ms(), ttl_ms, pending=pending, by=by)
+            lease = leases.claimed(
+                known.lease, worker, wake_id, self.now_ms(), ttl_ms, pending=pending, by=idempotency_key
+            )
             return Change(lease=lease) if lease != known.lease else None, (lease, self.pending(known), ttl_ms)
 
         # What was acknowledged to anybody before is among what there is to do.
         return await self.change(name, decide, fresh=True)
 
-    async def report(self, name: str, generation: int, report: Report, by: str) -> bool:
-        """A worker is at work, or has done it; whether there is more to do then (PROTOCOL 7.1, 7.2).
+    async def ack(
+        self, lease: LeaseRef, token_generation: int, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool
+    ) -> bool:
+        """Acknowledge offsets, and renew or end the lease (PROTOCOL 7.1, 7.2).
 
-        ``generation``: that his token is of. ``by``: names the request: if it comes again, it is answered as before.
+        Returns:
+            Whether the lease ended with work still pending. Until the next wake, a retry of that request succeeds.
+
         """
 
         def decide(known: Known) -> tuple[Change | None, bool]:
-            if by and known.lease.ended_by == by:
+            if idempotency_key and known.lease.ended_by == idempotency_key:
                 return None, self.subscribed.has_pending(known)
-            for given in (generation, report.generation):
-                leases.check(known.lease, given, report.wake_id)
-            links = self._acked(known, report.acks)
+            for given in (token_generation, lease.generation):
+                leases.check(known.lease, given, lease.wake_id)
+            links = self._acked(known, acks)
             left = any(path not in links for path in known.pending) or any(map(self._has_more, links, links.values()))
-            if report.done:
-                return Change(lease=leases.over(known.lease, by), links=links), left
+            if done:
+                return Change(lease=leases.over(known.lease, idempotency_key), links=links), left
             ttl_ms = known.settled.wanted.lease_ttl_ms
             return Change(lease=leases.heard(known.lease, self.now_ms(), ttl_ms, "webhook"), links=links), False
 
-        return await self.change(name, decide)
+        return await self.change(lease.subscription, decide)
 
     def _has_more(self, path: str, link: Link | None) -> bool:
         found = self._streams.lifetimes.here(path)
         return isinstance(found, tuple) and done(link, *found) < found[1].tail
 
-    def _acked(self, known: Known, acks: Sequence[Ack]) -> dict[str, Link | None]:
+    def _acked(self, known: Known, acks: Sequence[StreamAck]) -> dict[str, Link | None]:
         """What is done now. Of what is gone meanwhile, and of what was done before, nothing need be said."""
         links: dict[str, Link | None] = {}
         for ack in acks:
-            path = (ack.stream or ack.path).strip("/")
+            path = ack.path.strip("/")
             found = self._streams.lifetimes.here(path)
             if ack.offset == NEVER_ACKED or not isinstance(found, tuple):
                 continue
@@ -219,10 +228,10 @@ class Subscriptions:
             try:
                 offset = offsets.parse(ack.offset)
             except ValueError as error:
-                raise Refused(409, "INVALID_OFFSET", f"{path!r}: {error}") from None
+                raise SubscriptionError("INVALID_OFFSET", f"{path!r}: {error}") from None
             place = read.locate(self._group.view, ref, meta, offset)
             if place in (read.Place.INSIDE, read.Place.BEYOND_TAIL):
-                raise Refused(409, "INVALID_OFFSET", f"{path!r}: no append ends at {offset}")
+                raise SubscriptionError("INVALID_OFFSET", f"{path!r}: no append ends at {offset}")
             link = known.links.get(path)
             if place is read.Place.BOUNDARY and offset.position > done(link, ref, meta):
                 links[path] = Link(ref.id, offset.position, link is not None and link.explicit)
@@ -307,7 +316,7 @@ class Subscriptions:
                 return perhaps[1]
             try:
                 change, answer = decide(known)
-            except Refused:
+            except SubscriptionError:
                 if was_fresh:
                     raise
                 continue
@@ -338,10 +347,10 @@ class Subscriptions:
         return self.subscribed.by_name.get(name)
 
     async def there(self, name: str) -> Known:
-        """The same. Raises Refused: there is none."""
+        """The same. Raises SubscriptionError: there is none."""
         known = await self.fresh(name)
         if known is None or known.made is None:
-            raise Refused(404, "SUBSCRIPTION_NOT_FOUND", f"there is no subscription {name!r}")
+            raise SubscriptionError("SUBSCRIPTION_NOT_FOUND", f"there is no subscription {name!r}")
         return known
 
 
@@ -356,5 +365,5 @@ def _named(link: Link | None, linked: Linked) -> Link:
     return Link(link.stream, link.acked, True) if link is not None else Link(linked.link.stream, 0, True)
 
 
-def _too_busy() -> Refused:
-    return Refused(409, "CONFLICT", "too many others change it at the same time; try again")
+def _too_busy() -> SubscriptionError:
+    return SubscriptionError("CONFLICT", "too many others change it at the same time; try again")

@@ -1,13 +1,11 @@
-"""The keys that a cluster signs with: the same on every node, and after a restart (PROTOCOL 6.5).
+"""The Ed25519 keys that sign webhook requests and worker tokens, and their rotation (PROTOCOL 6.5, 7.1).
 
-They are in a stream that no client reads. A new one is made now and then. It is told for a while before it signs, and
-for a while after it did: whoever keeps a copy of the list has time to see it, and can still check what was sent before.
-
-What a cluster signs with: webhooks, and the tokens by which workers answer (PROTOCOL 6.5, 7.1). Pure.
+The keys are stored in a reserved stream, so all nodes share them and they survive restarts. A key is published a day
+before it starts signing and for a week after it stops. Receivers that cache the key set thus learn a new key in time,
+and can still verify earlier requests.
 """
 
 import asyncio
-import base64
 import hashlib
 import json
 from collections.abc import Callable, Mapping
@@ -18,139 +16,126 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from durable_streams_client.types import SigningKey
 from durable_streams_cluster.api.interface import Page, Streams
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.limits import RESERVED
+from durable_streams_cluster.features.subscriptions.schemas import ALGORITHM, base64url, public_jwk
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import START
-
-ALGORITHM = "EdDSA"
-
-
-class StoredKey(msgspec.Struct, frozen=True):
-    """As it is kept, in a stream that no client reads."""
-
-    secret: bytes
-    """32 bytes, at random."""
-    made_ms: int
-    """Unix."""
-
-
-class Key:
-    """One that signs."""
-
-    def __init__(self, stored: StoredKey) -> None:
-        self.stored = stored
-        self._private = Ed25519PrivateKey.from_private_bytes(stored.secret)
-        public = self._private.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
-        self._public = {"crv": "Ed25519", "kty": "OKP", "x": _text(public)}
-        # RFC 7638: the same key has the same name wherever it is told.
-        thumbprint = hashlib.sha256(json.dumps(self._public, separators=(",", ":"), sort_keys=True).encode())
-        self.id = f"ds_{_text(thumbprint.digest())[:22]}"
-
-    @property
-    def published(self) -> dict[str, str]:
-        """As a JWK."""
-        return {**self._public, "kid": self.id, "use": "sig", "alg": ALGORITHM}
-
-    def signature(self, body: bytes, now_s: int) -> str:
-        """The header ``Webhook-Signature``."""
-        signed = self._private.sign(b"%d.%b" % (now_s, body))
-        return f"t={now_s},kid={self.id},ed25519={_text(signed)}"
-
-    def token(self, subscription: str, generation: int, until_s: int) -> str:
-        """What lets a worker speak of a wake, until then (Unix seconds)."""
-        claims = {"sub": subscription, "generation": generation, "exp": until_s}
-        return jwt.encode(claims, self._private, ALGORITHM, {"kid": self.id})
-
-    def opened(self, token: str, now_s: int) -> tuple[str, int]:
-        """Of which subscription and generation a token is. Raises ValueError: it is none of this key's, or is over."""
-        # The time is an argument, and the library would ask the clock.
-        options: Any = dict.fromkeys(("verify_exp", "verify_nbf", "verify_iat"), False)
-        try:
-            claims: Mapping[str, Any] = jwt.decode(token, self._private.public_key(), [ALGORITHM], options)
-            if claims["exp"] <= now_s:
-                raise ValueError("it is over")
-            return str(claims["sub"]), int(claims["generation"])
-        except (jwt.PyJWTError, KeyError, TypeError) as error:
-            raise ValueError("it was not made here") from error
-
-
-def key_of(token: str) -> str:
-    """The name of the key that a token says it was signed with; empty: it says none."""
-    try:
-        return str(jwt.get_unverified_header(token).get("kid", ""))
-    except (jwt.PyJWTError, ValueError):
-        return ""
-
-
-def _text(data: bytes) -> str:
-    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
-
 
 LOG = f"{RESERVED}signing-keys"
 JSON = "application/json"
 DAY_MS = 24 * 3_600_000
-LASTS_MS = 90 * DAY_MS
-"""So long a key signs."""
-TOLD_BEFORE_MS, TOLD_AFTER_MS = DAY_MS, 7 * DAY_MS
-"""And so long it is told of before and after that."""
+ROTATION_MS = 90 * DAY_MS
+"""How long one key signs."""
+PUBLISH_BEFORE_MS, PUBLISH_AFTER_MS = DAY_MS, 7 * DAY_MS
+
+
+class StoredKey(msgspec.Struct, frozen=True):
+    """One message of the key stream."""
+
+    secret: bytes
+    """32 random bytes."""
+    made_ms: int
+    """Unix time."""
+
 
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(list[StoredKey]).decode
 
 
-class Keyring:
-    """Of one node. Every call may raise ``ClusterError``."""
+class Key:
+    """A private signing key."""
 
-    def __init__(self, streams: Streams, now_ms: Callable[[], int], draw: Callable[[int], bytes]) -> None:
-        """``now_ms``: wall time, Unix; ``draw``: so many random bytes that nobody can guess."""
+    def __init__(self, stored: StoredKey) -> None:
+        self.stored = stored
+        self._private = Ed25519PrivateKey.from_private_bytes(stored.secret)
+        public_key = self._private.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
+        # The RFC 7638 thumbprint gives a key the same ID on every node.
+        thumbprint = hashlib.sha256(json.dumps(public_jwk(public_key), separators=(",", ":"), sort_keys=True).encode())
+        self.id = f"ds_{base64url(thumbprint.digest())[:22]}"
+        self.published = SigningKey(self.id, public_key)
+
+    def signature(self, body: bytes, now_s: int) -> str:
+        """Return the value of the ``Webhook-Signature`` header."""
+        signed = self._private.sign(b"%d.%b" % (now_s, body))
+        return f"t={now_s},kid={self.id},ed25519={base64url(signed)}"
+
+    def token(self, subscription: str, generation: int, expires_s: int) -> str:
+        """Issue a worker token for one wake. ``expires_s`` is Unix time."""
+        claims = {"sub": subscription, "generation": generation, "exp": expires_s}
+        return jwt.encode(claims, self._private, ALGORITHM, {"kid": self.id})
+
+    def verify(self, token: str, now_s: int) -> tuple[str, int]:
+        """Return the subscription and the generation of a worker token.
+
+        Raises:
+            ValueError: This key did not sign the token, or the token has expired.
+
+        """
+        # PyJWT would read the system clock, so expiry is checked below.
+        options: Any = dict.fromkeys(("verify_exp", "verify_nbf", "verify_iat"), False)
+        try:
+            claims: Mapping[str, Any] = jwt.decode(token, self._private.public_key(), [ALGORITHM], options)
+            if claims["exp"] <= now_s:
+                raise ValueError("the worker token has expired")
+            return str(claims["sub"]), int(claims["generation"])
+        except (jwt.PyJWTError, KeyError, TypeError) as error:
+            raise ValueError("the worker token was not issued by this cluster") from error
+
+
+class Keyring:
+    """One node's view of the cluster's keys. Every method may raise ``ClusterError``."""
+
+    def __init__(self, streams: Streams, now_ms: Callable[[], int], random_bytes: Callable[[int], bytes]) -> None:
+        """``now_ms`` returns Unix time, and ``random_bytes`` must be cryptographically secure."""
         self._streams = streams
         self._now_ms = now_ms
-        self._draw = draw
+        self._random_bytes = random_bytes
         self._keys: list[Key] = []
-        """The oldest first."""
+        """Oldest first."""
         self._offset = START
         self._reading = asyncio.Lock()
 
     async def current(self) -> Key:
-        """The one that signs now; made if there is none."""
-        if self._is_old():
+        """Return the key that signs now, and generate the next one if it is due."""
+        if self._is_next_key_due():
             async with self._reading:
                 await self._read()
-                if self._is_old():
-                    await self._make()
+                if self._is_next_key_due():
+                    await self._generate()
         now_ms = self._now_ms()
         return next((key for key in reversed(self._keys) if self._signs_from(key) <= now_ms), self._keys[0])
 
-    async def published(self) -> list[dict[str, str]]:
-        """All that may be met, as a JWK set has them."""
+    async def published(self) -> list[SigningKey]:
+        """Return the public keys that a receiver may encounter, oldest first."""
         await self.current()
         now_ms = self._now_ms()
-        # A key signs until the next one does.
+        # A key signs until its successor starts.
         ends = [self._signs_from(key) for key in self._keys[1:]]
-        told = [key for key, end_ms in zip(self._keys, ends, strict=False) if end_ms + TOLD_AFTER_MS > now_ms]
-        return [key.published for key in [*told, self._keys[-1]]]
+        recent = [key for key, end_ms in zip(self._keys, ends, strict=False) if end_ms + PUBLISH_AFTER_MS > now_ms]
+        return [key.published for key in [*recent, self._keys[-1]]]
 
-    async def named(self, token: str) -> Key | None:
-        """The key that a token says it was signed with."""
-        name = key_of(token)
-        found = self._find(name)
-        if found is None and name:
+    async def find(self, token: str) -> Key | None:
+        """Return the key that a token's header names, without verifying the token."""
+        try:
+            key_id = str(jwt.get_unverified_header(token).get("kid", ""))
+        except (jwt.PyJWTError, ValueError):
+            return None
+        if key_id and self._cached(key_id) is None:
             async with self._reading:
                 await self._read()
-            found = self._find(name)
-        return found
+        return self._cached(key_id)
 
-    def _find(self, name: str) -> Key | None:
-        return next((key for key in self._keys if key.id == name), None)
+    def _cached(self, key_id: str) -> Key | None:
+        return next((key for key in self._keys if key.id == key_id), None)
 
-    def _is_old(self) -> bool:
-        """Whether it is time to tell of another one."""
-        return not self._keys or self._keys[-1].stored.made_ms + LASTS_MS - TOLD_BEFORE_MS <= self._now_ms()
+    def _is_next_key_due(self) -> bool:
+        return not self._keys or self._keys[-1].stored.made_ms + ROTATION_MS - PUBLISH_BEFORE_MS <= self._now_ms()
 
     def _signs_from(self, key: Key) -> int:
-        return key.stored.made_ms + (TOLD_BEFORE_MS if key is not self._keys[0] else 0)
+        return key.stored.made_ms + (PUBLISH_BEFORE_MS if key is not self._keys[0] else 0)
 
     async def _read(self) -> None:
         page = await self._streams.read(LOG, self._offset)
@@ -158,9 +143,9 @@ class Keyring:
             self._keys += [Key(stored) for body in page.bodies for stored in _decode(b"[%b]" % body)]
             self._offset = page.next
 
-    async def _make(self) -> None:
-        """Whoever comes first makes it."""
-        new = _encode(StoredKey(self._draw(32), self._now_ms()))
+    async def _generate(self) -> None:
+        """Append a new key. The append is conditional, so only one of several racing nodes succeeds."""
+        new = _encode(StoredKey(self._random_bytes(32), self._now_ms()))
         if not self._keys:
             await self._streams.create(Create(LOG, JSON, None, None, False, b"", None))
         await self._streams.append(Append(LOG, JSON, new, False, None, None, self._offset))

@@ -4,19 +4,21 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
-from durable_streams_cluster.api.interface import Controls
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
 from durable_streams_cluster.features.subscriptions import dispatcher
 from durable_streams_cluster.features.subscriptions.compactor import Abridging
-from durable_streams_cluster.features.subscriptions.handlers import Controlling
+from durable_streams_cluster.features.subscriptions.handlers import LocalSubscriptions
 from durable_streams_cluster.features.subscriptions.index import Subscribed
-from durable_streams_cluster.features.subscriptions.routes import ControlApi
+from durable_streams_cluster.features.subscriptions.remote import RemoteSubscriptions
+from durable_streams_cluster.features.subscriptions.routes import JsonHandler, SubscriptionRoutes
 from durable_streams_cluster.features.subscriptions.service import Subscriptions
+from durable_streams_cluster.features.subscriptions.servicer import SERVICE, SubscriptionsServicer
 from durable_streams_cluster.features.subscriptions.signing import Keyring
 from durable_streams_cluster.features.subscriptions.webhooks import Webhooks
+from durable_streams_cluster.gateway.remote import LATER_S
 from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.extensions import Gateway, HttpRoutes
 from durable_streams_cluster.service.background import Task
@@ -33,7 +35,7 @@ class Hooks(dispatcher.Hooks, Protocol):
 
 
 class Subscribing:
-    """See the module."""
+    """The subscription components of one node."""
 
     def __init__(
         self,
@@ -51,16 +53,22 @@ class Subscribing:
         subscriptions = Subscriptions(group, streams, subscribed, clock, rng, public_url)
         keys = Keyring(streams, clock.wall_ms, rng.randbytes)
         waker = dispatcher.Waking(group, streams, subscriptions, keys, hooks, clock, rng, metrics)
-        self.controls = Controlling(subscriptions, keys, hooks.may_ask, limits, clock)
+        self.api = LocalSubscriptions(
+            service=subscriptions,
+            keys=keys,
+            is_webhook_allowed=hooks.may_ask,
+            max_path_bytes=limits.max_path_bytes,
+            clock=clock,
+        )
         abridging = Abridging(group, subscribed)
         subscribed.on_change.append(abridging.look)
         self.chores: list[Task] = [subscribed.run, waker.run, abridging.run]
         """To be run from the start of the node, each for ever."""
 
 
-def http_routes(controls: Controls, rng: Random, gateway: Gateway) -> HttpRoutes:
+def http_routes(handler: JsonHandler, rng: Random, gateway: Gateway) -> HttpRoutes:
     """Build the HTTP API of subscriptions."""
-    return HttpRoutes(apis={paths.CONTROL: ControlApi(gateway, controls, rng)})
+    return HttpRoutes(apis={paths.CONTROL: SubscriptionRoutes(gateway, handler=handler, rng=rng)})
 
 
 def _on_node(context: NodeContext) -> Contribution:
@@ -71,15 +79,17 @@ def _on_node(context: NodeContext) -> Contribution:
         context.group, context.streams, webhooks, config.limits, context.clock, context.rng, context.metrics, url
     )
     return Contribution(
-        http=[partial(http_routes, parts.controls, context.rng)],
-        controls=parts.controls,
+        http=[partial(http_routes, JsonHandler(parts.api, config.limits.max_path_bytes), context.rng)],
+        rpc_handlers=SubscriptionsServicer(parts.api, context.base_url).handlers(),
         tasks=parts.chores,
         on_close=[webhooks.aclose],
     )
 
 
 def _on_gateway(context: GatewayContext) -> Contribution:
-    return Contribution(http=[partial(http_routes, context.streams, context.rng)])
+    limits = context.config.limits
+    api = RemoteSubscriptions(context.transport.subscriptions, limits.proposal_timeout_s + LATER_S)
+    return Contribution(http=[partial(http_routes, JsonHandler(api, limits.max_path_bytes), context.rng)])
 
 
-FEATURE = Feature(on_node=_on_node, on_gateway=_on_gateway)
+FEATURE = Feature(on_node=_on_node, on_gateway=_on_gateway, grpc_services=[SERVICE])

@@ -3,13 +3,16 @@
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from itertools import count
 from random import Random
 from typing import Any
 
-from durable_streams_cluster.api.interface import Control, Described, From, Page
+from durable_streams_client.types import OnBehalfOf
+from durable_streams_cluster.api.interface import Described, From, Page
 from durable_streams_cluster.auth.principal import ANYONE
 from durable_streams_cluster.features.subscriptions.dispatcher import Answered
+from durable_streams_cluster.features.subscriptions.routes import JsonHandler, Operation, Route, RoutedRequest
 from durable_streams_cluster.features.subscriptions.signing import Key, Keyring
 from durable_streams_cluster.features.subscriptions.wiring import Subscribing
 from durable_streams_cluster.streams.commands import Append, Create
@@ -33,6 +36,20 @@ class _Hook:
         return "worker.test"
 
 
+def routed(
+    operation: Operation, name: str = "sub", body: object = None, token: str = "", *, key: str = "", **principal: Any
+) -> RoutedRequest:
+    """Build a request. ``principal`` may have the scopes ``may``, which default to all, and an ``owner``."""
+    return RoutedRequest(
+        route=Route(operation, name),
+        body=json.dumps(body).encode() if body is not None else b"",
+        principal=OnBehalfOf(principal.get("may", ANYONE.grants.texts), principal.get("owner")),
+        worker_token=token,
+        base_url=URL,
+        idempotency_key=key,
+    )
+
+
 class Office:
     """A node with its subscriptions, and a webhook that answers as it is told."""
 
@@ -44,7 +61,8 @@ class Office:
         self._asked = count(100 * seed)
         given = _Hook(self), world.limits, world.clock, Random(seed), world.metrics
         subscribing = Subscribing(world.driver.group, world.streams, *given)
-        self.subscribed, self.controls = subscribing.subscribed, subscribing.controls
+        self.subscribed, self.api = subscribing.subscribed, subscribing.api
+        self.handler = JsonHandler(self.api, world.limits.max_path_bytes)
         self.running = [asyncio.ensure_future(chore()) for chore in subscribing.chores]
 
     def end(self) -> None:
@@ -57,26 +75,22 @@ class Office:
         return await self.answer(told)
 
     async def ask(
-        self,
-        operation: str,
-        name: str = "sub",
-        body: object = None,
-        token: str = "",
-        may: tuple[str, ...] | None = None,
+        self, operation: Any, name: str = "sub", body: Any = None, token: str = "", **principal: Any
     ) -> tuple[int, Any]:
-        given = json.dumps(body).encode() if body is not None else b""
-        granted = ANYONE.grants.texts if may is None else may
-        answered = await self.controls.control(
-            Control(operation, name, given, token, URL, granted, None, f"{next(self._asked)}")
-        )
-        return answered.status, json.loads(answered.body) if answered.body else None
+        """Send a request as the HTTP routes would. An unlink sends one request for each of ``body["streams"]``."""
+        request = routed(operation, name, body, token, key=f"{next(self._asked)}", **principal)
+        for stream in body["streams"] if operation == "unlink" else [""]:
+            status, response = await self.handler.handle(replace(request, route=Route(operation, name, stream)))
+            if status >= 300:
+                break
+        return status, json.loads(response) if response else None
 
     async def claim(self, worker: str = "Ada", name: str = "sub") -> Any:
         status, told = await self.ask("claim", name, {"worker": worker})
         assert status == 200, told
         return told
 
-    async def report(self, claimed: Any, *, done: bool = True, acks: Any = None, operation: str = "report") -> Any:
+    async def report(self, claimed: Any, *, done: bool = True, acks: Any = None, operation: str = "ack") -> Any:
         if acks is None:
             acks = [{"stream": each["path"], "offset": each["tail_offset"]} for each in claimed["streams"]]
         given = {"wake_id": claimed["wake_id"], "generation": claimed["generation"], "acks": acks, "done": done}

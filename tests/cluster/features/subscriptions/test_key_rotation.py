@@ -6,9 +6,9 @@ from random import Random
 from durable_streams_cluster.features.subscriptions import signing
 from durable_streams_cluster.features.subscriptions.signing import (
     DAY_MS,
-    LASTS_MS,
-    TOLD_AFTER_MS,
-    TOLD_BEFORE_MS,
+    PUBLISH_AFTER_MS,
+    PUBLISH_BEFORE_MS,
+    ROTATION_MS,
     Keyring,
 )
 from tests.support.virtual_time_node import World, simulate, started
@@ -24,7 +24,7 @@ class Times:
         self.one, self.other = (Keyring(world.streams, lambda: self.now_ms, Random(seed).randbytes) for seed in (1, 2))
 
     async def names(self) -> list[str]:
-        return [key["kid"] for key in await self.one.published()]
+        return [key.id for key in await self.one.published()]
 
 
 def test_all_have_the_same_and_a_restart_changes_nothing() -> None:
@@ -43,16 +43,16 @@ def test_the_next_one_is_told_before_it_signs_and_the_last_one_after() -> None:
     async def main() -> None:
         times = Times(await started())
         first = (await times.one.current()).id
-        times.now_ms += LASTS_MS - TOLD_BEFORE_MS - 1
+        times.now_ms += ROTATION_MS - PUBLISH_BEFORE_MS - 1
         assert await times.names() == [first]
         times.now_ms += 1
         assert (await times.one.current()).id == first
         first_, second = await times.names()
         assert first_ == first
-        times.now_ms += TOLD_BEFORE_MS
+        times.now_ms += PUBLISH_BEFORE_MS
         assert (await times.one.current()).id == (await times.other.current()).id == second
         assert await times.names() == [first, second]
-        times.now_ms += TOLD_AFTER_MS
+        times.now_ms += PUBLISH_AFTER_MS
         assert await times.names() == [second]
 
     simulate(main)
@@ -62,7 +62,7 @@ def test_after_a_long_time_without_work_the_old_one_still_signs_until_the_new_on
     async def main() -> None:
         times = Times(await started())
         first = (await times.one.current()).id
-        times.now_ms += 5 * LASTS_MS
+        times.now_ms += 5 * ROTATION_MS
         assert (await times.one.current()).id == first
         assert first in await times.names(), "who signs is told of"
         times.now_ms += DAY_MS
@@ -76,11 +76,11 @@ def test_a_token_is_opened_by_every_node() -> None:
         times = Times(await started())
         key = await times.one.current()
         token = key.token("sub", 7, BEGIN_MS // 1000 + 60)
-        found = await times.other.named(token)
+        found = await times.other.find(token)
         assert found is not None
-        assert found.opened(token, BEGIN_MS // 1000) == ("sub", 7)
-        assert await times.other.named("no token") is None
-        assert await times.other.named(token.replace(".", "x")) is None
+        assert found.verify(token, BEGIN_MS // 1000) == ("sub", 7)
+        assert await times.other.find("no token") is None
+        assert await times.other.find(token.replace(".", "x")) is None
 
     simulate(main)
 

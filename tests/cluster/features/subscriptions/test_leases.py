@@ -5,14 +5,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from durable_streams_cluster.features.subscriptions import leases
-from durable_streams_cluster.features.subscriptions.leases import Lease, Refused, Wake
+from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
+from durable_streams_cluster.features.subscriptions.leases import Lease, Wake
 
 TTL = 1000
 
 
-def refused(call: object) -> Refused:
+def refused(call: object) -> SubscriptionError:
     assert callable(call)
-    with pytest.raises(Refused) as caught:
+    with pytest.raises(SubscriptionError) as caught:
         call()
     return caught.value
 
@@ -23,11 +24,7 @@ def test_a_life_of_a_wake() -> None:
     lease = leases.claimed(lease, "Ada", "w2", 20, TTL, pending=True, by="")
     assert lease == Lease(1, Wake("w1", 20 + TTL, "Ada")), "the one that there is"
     busy = refused(lambda: leases.claimed(lease, "Grace", "w2", 30, TTL, pending=True, by=""))
-    assert (busy.status, busy.code, busy.details) == (
-        409,
-        "ALREADY_CLAIMED",
-        {"current_holder": "Ada", "generation": 1},
-    )
+    assert (busy.code, busy.holder, busy.generation) == ("ALREADY_CLAIMED", "Ada", 1)
     assert leases.check(lease, 1, "w1").holder == "Ada"
     lease = leases.heard(lease, 500, TTL, "Grace")
     assert lease.wake == Wake("w1", 500 + TTL, "Ada")

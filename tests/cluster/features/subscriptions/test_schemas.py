@@ -5,17 +5,17 @@ from typing import Any
 
 import pytest
 
-from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.features.subscriptions import schemas
+from durable_streams_client.types import StreamAck
+from durable_streams_cluster.features.subscriptions import schemas, validation
+from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.model import Wanted
-from durable_streams_cluster.features.subscriptions.schemas import Ack, Report
 
 HOOK = {"type": "webhook", "webhook": {"url": "https://worker.test/hook"}}
 PULL = {"type": "pull-wake", "wake_stream": "wake/pool"}
 
 
 def wanted(**given: Any) -> Wanted:
-    return schemas.wanted(json.dumps(given).encode(), 1024)
+    return validation.normalize_spec(schemas.decode_spec(json.dumps(given).encode()), 1024)
 
 
 def test_one_form() -> None:
@@ -48,22 +48,27 @@ def test_one_form() -> None:
     ],
 )
 def test_what_breaks_a_rule(given: dict[str, Any], said: str) -> None:
-    with pytest.raises(BadRequest) as caught:
+    with pytest.raises(SubscriptionError) as caught:
         wanted(**given)
     assert said in str(caught.value)
     assert caught.value.code == "INVALID_REQUEST"
 
 
 def test_what_workers_say() -> None:
-    assert schemas.streams(b'{"streams": ["b", "/a/"]}', 99) == ("a", "b")
-    assert schemas.worker(b'{"worker": "Ada"}') == "Ada"
+    assert validation.normalize_paths(schemas.decode_paths(b'{"streams": ["b", "/a/"]}'), 99) == ("a", "b")
+    assert schemas.decode_worker(b'{"worker": "Ada"}') == "Ada"
     said = b'{"wake_id": "w", "generation": 7, "acks": [{"stream": "a", "offset": "1_2"}], "done": true, "new": 1}'
-    assert schemas.report(said) == Report("w", 7, [Ack("1_2", "a")], True)
+    ack = schemas.decode_ack(said)
+    assert (ack.wake_id, ack.generation, ack.stream_acks(), ack.done) == ("w", 7, [StreamAck("a", "1_2")], True)
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b"{", b'{"worker": ""}', b'{"worker": 5}', b"\xff", b"[" * 100_000])
 def test_what_they_do_not_say(body: bytes) -> None:
-    for read in (schemas.worker, schemas.report, lambda each: schemas.streams(each, 99)):
-        with pytest.raises(BadRequest) as caught:
+    for read in (
+        lambda each: validation.check_worker(schemas.decode_worker(each)),
+        schemas.decode_ack,
+        schemas.decode_paths,
+    ):
+        with pytest.raises(SubscriptionError) as caught:
             read(body)
         assert caught.value.code == "INVALID_REQUEST"

@@ -1,17 +1,16 @@
 """What subscriptions there are, what they are to, and who may do what with them."""
 
 import asyncio
-import json
+import dataclasses
 from collections.abc import AsyncIterator
 
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.interface import Control
 from durable_streams_cluster.features.subscriptions import service
 from durable_streams_cluster.features.subscriptions.dispatcher import Answered
 from durable_streams_cluster.streams.commands import Delete, Trim
-from tests.cluster.features.subscriptions.harness import URL, Office, play, pull, webhook
+from tests.cluster.features.subscriptions.harness import URL, Office, play, pull, routed, webhook
 
 
 def test_streams_by_name() -> None:
@@ -258,9 +257,9 @@ def test_tokens_are_of_one_subscription() -> None:
         one, two = await office.claim(name="one"), await office.claim(name="two")
         given = {"wake_id": two["wake_id"], "generation": two["generation"], "done": True}
         for token in (one["token"], "", "x.y.z", two["token"][:-3] + "abc"):
-            status, told = await office.ask("report", "two", given, token)
+            status, told = await office.ask("ack", "two", given, token)
             assert (status, told["error"]["code"]) == (401, "TOKEN_INVALID")
-        assert (await office.ask("report", "two", given, two["token"]))[0] == 200
+        assert (await office.ask("ack", "two", given, two["token"]))[0] == 200
 
     play(main)
 
@@ -351,16 +350,17 @@ def test_what_is_done_of_a_stream_says_nothing_of_the_next_one_there() -> None:
 
 def test_one_that_belongs_to_somebody() -> None:
     async def main(office: Office) -> None:
-        mine = Control("create", "sub", json.dumps(webhook(streams=["b"])).encode(), "", URL, ("read:*",), "ada", "1")
-        assert (await office.controls.control(mine)).status == 201
+        mine = routed("create", body=webhook(streams=["b"]), may=("read:*",), owner="ada")
+        assert (await office.handler.handle(mine))[0] == 201
         for operation, body in (("delete", None), ("link", {"streams": ["a/2"]}), ("unlink", {"streams": ["b"]})):
             status, told = await office.ask(operation, body=body, may=("read:*",))
             assert (status, told["error"]["code"]) == (403, "FORBIDDEN")
         _, shown = await office.ask("read", may=("read:*",))
         assert shown["webhook"]["url"] is None, "where it is may be a secret"
         assert (await office.ask("read", may=("read:a/",)))[0] == 403, "b is linked by name"
-        other = Control("create", "sub", mine.body, "", "https://evil.test/v1/stream", ("read:*",), "eve", "2")
-        assert (await office.controls.control(other)).status == 200
+        other = routed("create", body=webhook(streams=["b"]), may=("read:*",), owner="eve")
+        other = dataclasses.replace(other, base_url="https://evil.test/v1/stream")
+        assert (await office.handler.handle(other))[0] == 200
         await office.write("a/1", 1)
         await asyncio.sleep(1)
         assert office.hooks[0][2]["callback_url"].startswith(URL), "who confirms it changes nothing"
@@ -391,9 +391,9 @@ def test_what_may_be_nothing_is_asked_for_too() -> None:
 def test_who_has_no_token_is_not_listened_to_and_nobody_for_long(body: dict[str, object]) -> None:
     async def main(office: Office) -> None:
         given = {"wake_id": "w", "generation": 1, **body}
-        status, _ = await office.ask("report", body=given)
+        status, _ = await office.ask("ack", body=given)
         assert status in (400, 401)
         token = (await office.key()).token("sub", 1, 4_000_000_000)
-        assert (await office.ask("report", body=given, token=token))[0] == 400
+        assert (await office.ask("ack", body=given, token=token))[0] == 400
 
     play(main)

@@ -25,6 +25,7 @@ class Documents(Guarded):
             config=Config.of({"in-memory": True}),
             streams=world.streams,
             group=world.driver.group,
+            base_url=str,
             clock=world.clock,
             rng=Random(1),
             metrics=world.metrics,

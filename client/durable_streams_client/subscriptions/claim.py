@@ -1,0 +1,59 @@
+"""A worker's lease on the pending work of a subscription (PROTOCOL 7)."""
+
+from collections.abc import Mapping
+from uuid import uuid4
+
+from durable_streams_client.transport.session import Session
+from durable_streams_client.types import CallOptions, LeaseGrant, Offset, StreamAck
+
+
+class Claim:
+    """An exclusive lease on pending work. It lasts as long as the worker keeps calling ``ack``.
+
+    Attributes:
+        subscription: The subscription's name.
+        wake_id: The ID of the wake.
+        generation: Greater than that of every earlier claim, so it can fence writes to other systems.
+        streams: The streams with unacknowledged data.
+        lease_s: How many seconds after the last ``ack`` another worker may claim the work.
+
+    """
+
+    def __init__(self, session: Session, grant: LeaseGrant) -> None:
+        self._session = session
+        self._lease = grant.lease
+        self.subscription = grant.lease.subscription
+        self.wake_id = grant.lease.wake_id
+        self.generation = grant.lease.generation
+        self.streams = grant.streams
+        self.lease_s = grant.lease_s
+
+    async def ack(self, offsets: Mapping[str, Offset], *, done: bool = False, timeout_s: float | None = None) -> bool:
+        """Acknowledge processed data, and renew or end the lease.
+
+        Args:
+            offsets: By stream path, the offset before which everything is processed. Empty for a heartbeat.
+            done: End the lease. Unacknowledged data goes to the next worker.
+            timeout_s: How long to retry, in seconds. Defaults to the client's.
+
+        Returns:
+            Whether the lease ended with work still pending.
+
+        Raises:
+            WorkLostError: The lease had already ended. Nothing was acknowledged.
+
+        """
+        acks = [StreamAck(path, offset) for path, offset in offsets.items()]
+        return await self._session.transport.subscriptions.ack(self._lease, acks, self._options(timeout_s), done=done)
+
+    async def release(self, *, timeout_s: float | None = None) -> None:
+        """End the lease without acknowledging anything, so that another worker is woken.
+
+        Raises:
+            WorkLostError: The lease had already ended.
+
+        """
+        await self._session.transport.subscriptions.release(self._lease, self._options(timeout_s))
+
+    def _options(self, timeout_s: float | None) -> CallOptions:
+        return CallOptions(self._session.timeout(timeout_s), idempotency_key=uuid4().hex)

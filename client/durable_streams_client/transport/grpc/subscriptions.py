@@ -1,0 +1,164 @@
+"""Subscription operations over the ``Subscriptions`` gRPC service."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import grpc
+
+from durable_streams_client import types
+from durable_streams_client.types import CallOptions, LeaseRef, SubscriptionInfo
+from durable_streams_proto.v1 import subscriptions_pb2 as pb
+from durable_streams_proto.v1.subscriptions_pb2_grpc import SubscriptionsStub
+
+TYPES: dict[types.SubscriptionType, "pb.SubscriptionType.ValueType"] = {
+    "webhook": pb.SUBSCRIPTION_TYPE_WEBHOOK,
+    "pull-wake": pb.SUBSCRIPTION_TYPE_PULL_WAKE,
+}
+
+Channel = Callable[[str], grpc.aio.Channel]
+"""Returns the channel to a node, given its target."""
+Invoke = Callable[[Callable[[str], Any], object, float], Awaitable[Any]]
+"""``GrpcTransport._invoke``."""
+
+
+class GrpcSubscriptions:
+    """Implements ``SubscriptionTransport``."""
+
+    def __init__(self, channel: Channel, invoke: Invoke) -> None:
+        self._channel = channel
+        self._invoke = invoke
+
+    async def create(
+        self, name: str, spec: types.SubscriptionSpec, options: CallOptions
+    ) -> tuple[SubscriptionInfo, bool]:
+        """Call ``CreateSubscription``."""
+        request = pb.CreateSubscriptionRequest(
+            subscription_id=name,
+            spec=pb.SubscriptionSpec(
+                type=TYPES[spec.type],
+                pattern=spec.pattern,
+                streams=spec.streams,
+                webhook_url=spec.webhook,
+                wake_stream=spec.wake_stream,
+                lease_ttl_ms=_int64(spec.lease_ttl_ms),
+                description=spec.description,
+            ),
+            on_behalf_of=_on_behalf_of(options),
+            base_url=options.base_url,
+        )
+        response: pb.CreateSubscriptionResponse = await self._call("CreateSubscription", request, options)
+        return _decode_info(response.subscription), response.created
+
+    async def get(self, name: str, options: CallOptions) -> SubscriptionInfo:
+        """Call ``GetSubscription``."""
+        request = pb.GetSubscriptionRequest(subscription_id=name, on_behalf_of=_on_behalf_of(options))
+        response: pb.GetSubscriptionResponse = await self._call("GetSubscription", request, options)
+        return _decode_info(response.subscription)
+
+    async def list_all(self, options: CallOptions) -> list[SubscriptionInfo]:
+        """Call ``ListSubscriptions``."""
+        request = pb.ListSubscriptionsRequest(on_behalf_of=_on_behalf_of(options))
+        response: pb.ListSubscriptionsResponse = await self._call("ListSubscriptions", request, options)
+        return [_decode_info(each) for each in response.subscriptions]
+
+    async def delete(self, name: str, options: CallOptions) -> None:
+        """Call ``DeleteSubscription``."""
+        request = pb.DeleteSubscriptionRequest(subscription_id=name, on_behalf_of=_on_behalf_of(options))
+        await self._call("DeleteSubscription", request, options)
+
+    async def link(self, name: str, paths: Sequence[str], options: CallOptions) -> None:
+        """Call ``LinkStreams``."""
+        request = pb.LinkStreamsRequest(subscription_id=name, paths=paths, on_behalf_of=_on_behalf_of(options))
+        await self._call("LinkStreams", request, options)
+
+    async def unlink(self, name: str, paths: Sequence[str], options: CallOptions) -> None:
+        """Call ``UnlinkStreams``."""
+        request = pb.UnlinkStreamsRequest(subscription_id=name, paths=paths, on_behalf_of=_on_behalf_of(options))
+        await self._call("UnlinkStreams", request, options)
+
+    async def claim(self, name: str, worker: str, options: CallOptions) -> types.LeaseGrant:
+        """Call ``Claim``."""
+        request = pb.ClaimRequest(
+            subscription_id=name,
+            worker=worker,
+            idempotency_key=options.idempotency_key,
+            on_behalf_of=_on_behalf_of(options),
+        )
+        response: pb.ClaimResponse = await self._call("Claim", request, options)
+        return types.LeaseGrant(
+            LeaseRef(name, response.wake_id, response.generation, response.token),
+            tuple(
+                types.PendingStream(each.path, each.explicit, each.acked_offset, each.tail_offset)
+                for each in response.streams
+            ),
+            response.lease_ttl_ms / 1000,
+        )
+
+    async def ack(self, lease: LeaseRef, acks: Sequence[types.StreamAck], options: CallOptions, *, done: bool) -> bool:
+        """Call ``Ack``."""
+        request = pb.AckRequest(
+            lease=_encode_lease(lease),
+            acks=[pb.StreamAck(path=each.path, offset=each.offset) for each in acks],
+            done=done,
+            idempotency_key=options.idempotency_key,
+        )
+        response: pb.AckResponse = await self._call("Ack", request, options)
+        return response.next_wake
+
+    async def release(self, lease: LeaseRef, options: CallOptions) -> None:
+        """Call ``Release``."""
+        request = pb.ReleaseRequest(lease=_encode_lease(lease), idempotency_key=options.idempotency_key)
+        await self._call("Release", request, options)
+
+    async def verify_token(self, name: str, token: str, options: CallOptions) -> None:
+        """Call ``VerifyToken``. Only gateways need this, and HTTP has no equivalent."""
+        await self._call("VerifyToken", pb.VerifyTokenRequest(subscription_id=name, token=token), options)
+
+    async def signing_keys(self, options: CallOptions) -> list[types.SigningKey]:
+        """Call ``ListSigningKeys``."""
+        response: pb.ListSigningKeysResponse = await self._call("ListSigningKeys", pb.ListSigningKeysRequest(), options)
+        return [types.SigningKey(each.id, each.public_key) for each in response.keys]
+
+    async def _call(self, method: str, request: object, options: CallOptions) -> Any:
+        return await self._invoke(
+            lambda target: getattr(SubscriptionsStub(self._channel(target)), method), request, options.timeout_s
+        )
+
+
+def _on_behalf_of(options: CallOptions) -> pb.OnBehalfOf | None:
+    principal = options.on_behalf_of
+    return pb.OnBehalfOf(scopes=principal.scopes, owner=principal.owner or "") if principal is not None else None
+
+
+def _int64(number: int) -> int:
+    """Clamp an integer to 64 bits. JSON allows larger ones, and the server rejects the clamped value the same way."""
+    return max(-(2**63), min(number, 2**63 - 1))
+
+
+def _encode_lease(lease: LeaseRef) -> pb.LeaseRef:
+    return pb.LeaseRef(
+        subscription_id=lease.subscription,
+        wake_id=lease.wake_id,
+        generation=_int64(lease.generation),
+        token=lease.token,
+    )
+
+
+def _decode_info(info: pb.SubscriptionInfo) -> SubscriptionInfo:
+    return SubscriptionInfo(
+        id=info.id,
+        type="webhook" if info.type == pb.SUBSCRIPTION_TYPE_WEBHOOK else "pull-wake",
+        status="failed" if info.failing else "active",
+        pattern=info.pattern if info.HasField("pattern") else None,
+        streams=tuple(types.LinkedStream(each.path, each.explicit, each.acked_offset) for each in info.streams),
+        webhook=info.webhook_url if info.HasField("webhook_url") else None,
+        jwks_url=info.jwks_url if info.HasField("jwks_url") else None,
+        wake_stream=info.wake_stream if info.HasField("wake_stream") else None,
+        lease_s=info.lease_ttl_ms / 1000,
+        description=info.description if info.HasField("description") else None,
+        pending=info.pending,
+        holder=info.holder if info.HasField("holder") else None,
+        generation=info.generation,
+        created_at_ms=info.created_at_ms,
+        signing_key_id=info.signing_key_id if info.HasField("signing_key_id") else None,
+    )

@@ -1,0 +1,190 @@
+"""The ``Subscriptions`` gRPC service. subscriptions.proto documents its methods."""
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any, Protocol
+
+from google.protobuf.message import Message
+
+from durable_streams_client import types
+from durable_streams_client.transport.grpc.subscriptions import TYPES
+from durable_streams_cluster.auth.principal import Principal
+from durable_streams_cluster.features.subscriptions import validation
+from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
+from durable_streams_cluster.features.subscriptions.interface import SubscriptionApi
+from durable_streams_cluster.grpc_api.auth import Caller
+from durable_streams_cluster.grpc_api.errors import Failed
+from durable_streams_cluster.grpc_api.extensions import RpcHandlers
+from durable_streams_proto.v1 import subscriptions_pb2 as pb
+from durable_streams_proto.v1.streams_pb2 import Error
+
+SERVICE = pb.DESCRIPTOR.services_by_name["Subscriptions"]
+
+_TYPE_NAMES = {number: name for name, number in TYPES.items()}
+_GENERAL_CODES: Mapping[str, "Error.Code.ValueType"] = {
+    "INVALID_REQUEST": Error.BAD_REQUEST,
+    "WEBHOOK_URL_REJECTED": Error.BAD_REQUEST,
+    "TOKEN_INVALID": Error.UNAUTHENTICATED,
+    "FORBIDDEN": Error.PERMISSION_DENIED,
+    "SUBSCRIPTION_NOT_FOUND": Error.NOT_FOUND,
+    "SUBSCRIPTION_ALREADY_EXISTS": Error.CONFIG_MISMATCH,
+}
+"""The ``Error`` code, and thus the gRPC status, of each rejection. Every other one is FAILED_PRECONDITION."""
+
+_Method = Callable[[Principal, Any], Awaitable[Message]]
+
+
+class _Delegable(Protocol):
+    """A request with an ``on_behalf_of`` field."""
+
+    @property
+    def on_behalf_of(self) -> pb.OnBehalfOf: ...
+
+    def HasField(self, field_name: Any) -> bool: ...  # noqa: N802
+
+
+class SubscriptionsServicer:
+    """Translates between protobuf messages and the typed API."""
+
+    def __init__(self, api: SubscriptionApi, base_url: Callable[[], str]) -> None:
+        """``base_url`` returns the URL prefix of streams on this node."""
+        self._api = api
+        self._base_url = base_url
+
+    def handlers(self) -> RpcHandlers:
+        """Return the handler of each method of ``SERVICE``."""
+        methods: dict[str, _Method] = {
+            "CreateSubscription": self._create,
+            "GetSubscription": self._get,
+            "ListSubscriptions": self._list,
+            "DeleteSubscription": self._delete,
+            "LinkStreams": self._link,
+            "UnlinkStreams": self._unlink,
+            "Claim": self._claim,
+            "Ack": self._ack,
+            "Release": self._release,
+            "VerifyToken": self._verify_token,
+            "ListSigningKeys": self._list_signing_keys,
+        }
+        return {each.full_name: partial(_handle, methods[each.name]) for each in SERVICE.methods}
+
+    async def _create(self, caller: Principal, request: pb.CreateSubscriptionRequest) -> pb.CreateSubscriptionResponse:
+        base_url = request.base_url if request.base_url and caller.grants.is_gateway else self._base_url()
+        spec = _decode_spec(request.spec)
+        info, created = await self._api.create(request.subscription_id, spec, _principal(caller, request), base_url)
+        return pb.CreateSubscriptionResponse(subscription=_encode_info(info), created=created)
+
+    async def _get(self, caller: Principal, request: pb.GetSubscriptionRequest) -> pb.GetSubscriptionResponse:
+        info = await self._api.get(request.subscription_id, _principal(caller, request))
+        return pb.GetSubscriptionResponse(subscription=_encode_info(info))
+
+    async def _list(self, caller: Principal, request: pb.ListSubscriptionsRequest) -> pb.ListSubscriptionsResponse:
+        subscriptions = await self._api.list_all(_principal(caller, request))
+        return pb.ListSubscriptionsResponse(subscriptions=map(_encode_info, subscriptions))
+
+    async def _delete(self, caller: Principal, request: pb.DeleteSubscriptionRequest) -> pb.DeleteSubscriptionResponse:
+        await self._api.delete(request.subscription_id, _principal(caller, request))
+        return pb.DeleteSubscriptionResponse()
+
+    async def _link(self, caller: Principal, request: pb.LinkStreamsRequest) -> pb.LinkStreamsResponse:
+        await self._api.link(request.subscription_id, request.paths, _principal(caller, request))
+        return pb.LinkStreamsResponse()
+
+    async def _unlink(self, caller: Principal, request: pb.UnlinkStreamsRequest) -> pb.UnlinkStreamsResponse:
+        await self._api.unlink(request.subscription_id, request.paths, _principal(caller, request))
+        return pb.UnlinkStreamsResponse()
+
+    async def _claim(self, caller: Principal, request: pb.ClaimRequest) -> pb.ClaimResponse:
+        principal = _principal(caller, request)
+        grant = await self._api.claim(request.subscription_id, request.worker, principal, request.idempotency_key)
+        return pb.ClaimResponse(
+            wake_id=grant.lease.wake_id,
+            generation=grant.lease.generation,
+            token=grant.lease.token,
+            streams=[
+                pb.PendingStream(
+                    path=each.path, explicit=each.explicit, acked_offset=each.offset, tail_offset=each.tail
+                )
+                for each in grant.streams
+            ],
+            lease_ttl_ms=round(grant.lease_s * 1000),
+        )
+
+    async def _ack(self, _: Principal, request: pb.AckRequest) -> pb.AckResponse:
+        acks = [types.StreamAck(each.path, each.offset) for each in request.acks]
+        next_wake = await self._api.ack(_decode_lease(request.lease), acks, request.idempotency_key, done=request.done)
+        return pb.AckResponse(next_wake=next_wake)
+
+    async def _release(self, _: Principal, request: pb.ReleaseRequest) -> pb.ReleaseResponse:
+        await self._api.release(_decode_lease(request.lease), request.idempotency_key)
+        return pb.ReleaseResponse()
+
+    async def _verify_token(self, _: Principal, request: pb.VerifyTokenRequest) -> pb.VerifyTokenResponse:
+        await self._api.verify_token(request.subscription_id, request.token)
+        return pb.VerifyTokenResponse()
+
+    async def _list_signing_keys(self, _: Principal, __: pb.ListSigningKeysRequest) -> pb.ListSigningKeysResponse:
+        keys = await self._api.signing_keys()
+        return pb.ListSigningKeysResponse(keys=[pb.SigningKey(id=key.id, public_key=key.public_key) for key in keys])
+
+
+async def _handle(method: _Method, caller: Caller, request: Message) -> Message:
+    """Charge the caller's rate limit, run the method, and convert a rejection to an ``Error``."""
+    size = request.ByteSize()
+    principal = await caller.asks(size)
+    try:
+        if not principal.grants.is_gateway:  # A gateway has limited the HTTP body, and adds fields of its own.
+            validation.check_size("request", size, validation.MAX_REQUEST_BYTES)
+        return await method(principal, request)
+    except SubscriptionError as rejection:
+        error = Error(code=_GENERAL_CODES.get(rejection.code, Error.FAILED_PRECONDITION), message=str(rejection))
+        code = pb.SubscriptionError.Code.Value(rejection.code)
+        error.detail.Pack(pb.SubscriptionError(code=code, holder=rejection.holder, generation=rejection.generation))
+        raise Failed(error) from None
+
+
+def _principal(caller: Principal, request: _Delegable) -> types.OnBehalfOf:
+    """Return the principal to authorize. Only a gateway may act on behalf of another one."""
+    is_delegated = caller.grants.is_gateway and request.HasField("on_behalf_of")
+    scopes = tuple(request.on_behalf_of.scopes) if is_delegated else caller.grants.texts
+    return types.OnBehalfOf(scopes, caller.owner(request.on_behalf_of.owner))
+
+
+def _decode_spec(spec: pb.SubscriptionSpec) -> types.SubscriptionSpec:
+    if spec.type not in _TYPE_NAMES:
+        raise validation.invalid("type", "must be SUBSCRIPTION_TYPE_WEBHOOK or SUBSCRIPTION_TYPE_PULL_WAKE")
+    return types.SubscriptionSpec(
+        type=_TYPE_NAMES[spec.type],
+        pattern=spec.pattern if spec.HasField("pattern") else None,
+        streams=tuple(spec.streams),
+        webhook=spec.webhook_url if spec.HasField("webhook_url") else None,
+        wake_stream=spec.wake_stream if spec.HasField("wake_stream") else None,
+        lease_ttl_ms=spec.lease_ttl_ms if spec.HasField("lease_ttl_ms") else types.DEFAULT_LEASE_MS,
+        description=spec.description if spec.HasField("description") else None,
+    )
+
+
+def _decode_lease(lease: pb.LeaseRef) -> types.LeaseRef:
+    return types.LeaseRef(lease.subscription_id, lease.wake_id, lease.generation, lease.token)
+
+
+def _encode_info(info: types.SubscriptionInfo) -> pb.SubscriptionInfo:
+    return pb.SubscriptionInfo(
+        id=info.id,
+        type=TYPES[info.type],
+        pattern=info.pattern,
+        webhook_url=info.webhook,
+        wake_stream=info.wake_stream,
+        lease_ttl_ms=round(info.lease_s * 1000),
+        description=info.description,
+        created_at_ms=info.created_at_ms,
+        pending=info.pending,
+        failing=info.status == "failed",
+        generation=info.generation,
+        holder=info.holder,
+        streams=[
+            pb.LinkedStream(path=each.path, explicit=each.explicit, acked_offset=each.offset) for each in info.streams
+        ],
+        signing_key_id=info.signing_key_id,
+        jwks_url=info.jwks_url,
+    )

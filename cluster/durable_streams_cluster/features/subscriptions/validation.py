@@ -1,0 +1,89 @@
+"""Validation of subscription requests (PROTOCOL 6.2, 7.1, 7.2). Failures raise ``INVALID_REQUEST``."""
+
+from collections.abc import Sequence, Sized
+
+from durable_streams_client.types import SubscriptionSpec
+from durable_streams_cluster.api.validation import BadRequest, stream_path
+from durable_streams_cluster.features.subscriptions import patterns
+from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
+from durable_streams_cluster.features.subscriptions.model import Wanted
+
+MAX_REQUEST_BYTES = 1 << 20
+MAX_URL_BYTES = 2048
+MAX_IDEMPOTENCY_KEY_BYTES = 64
+MAX_NAME_LENGTH = 256
+"""Applies to the names of subscriptions and of workers."""
+MAX_DESCRIPTION_CHARS = 1024
+MAX_STREAMS_PER_REQUEST = 1_000
+MIN_LEASE_MS, MAX_LEASE_MS = 1_000, 600_000
+
+
+def invalid(field: str, rule: str) -> SubscriptionError:
+    """Return the error for a field that breaks a rule."""
+    return SubscriptionError("INVALID_REQUEST", f"{field}: {rule}")
+
+
+def check_size(field: str, size: int, max_bytes: int) -> None:
+    """Check the size of a field."""
+    if size > max_bytes:
+        raise invalid(field, f"is longer than {max_bytes} bytes")
+
+
+def check_name(name: str, max_path_bytes: int) -> None:
+    """Check a subscription's name, which becomes part of the path of its log."""
+    _check_path(name, "subscription", min(max_path_bytes, MAX_NAME_LENGTH))
+
+
+def check_worker(name: str) -> None:
+    """Check a worker's name."""
+    if not 0 < len(name) <= MAX_NAME_LENGTH:
+        raise invalid("worker", f"must have 1 to {MAX_NAME_LENGTH} characters")
+
+
+def check_acks(acks: Sized) -> None:
+    """Check the number of acknowledgements in one request."""
+    if len(acks) > MAX_STREAMS_PER_REQUEST:
+        raise invalid("acks", f"has more than {MAX_STREAMS_PER_REQUEST} streams")
+
+
+def normalize_spec(spec: SubscriptionSpec, max_path_bytes: int) -> Wanted:
+    """Validate a configuration and return its canonical form, in which equivalent ones compare equal."""
+    is_webhook = spec.type == "webhook"
+    if is_webhook and spec.webhook is None:
+        raise invalid("webhook", 'is needed for a webhook: {"url": "https://..."}')
+    if not is_webhook and not spec.wake_stream:
+        raise invalid("wake_stream", "is needed for pull-wake: the stream in which workers hear of work")
+    if not MIN_LEASE_MS <= spec.lease_ttl_ms <= MAX_LEASE_MS:
+        raise invalid("lease_ttl_ms", f"must be an integer from {MIN_LEASE_MS} to {MAX_LEASE_MS}")
+    if spec.description is not None and len(spec.description) > MAX_DESCRIPTION_CHARS:
+        raise invalid("description", f"is longer than {MAX_DESCRIPTION_CHARS} characters")
+    pattern = (spec.pattern or "").strip("/") or None
+    streams = normalize_paths(spec.streams, max_path_bytes)
+    if pattern is None and not streams:
+        raise invalid("pattern", "or streams is needed: what is this subscription to?")
+    if pattern is not None:
+        try:
+            _check_path(patterns.check(pattern).strip("/"), "pattern", max_path_bytes)
+        except ValueError as error:
+            raise invalid("pattern", str(error)) from None
+    wake_stream = (
+        None if is_webhook else _check_path((spec.wake_stream or "").strip("/"), "wake_stream", max_path_bytes)
+    )
+    if wake_stream in streams:
+        raise invalid("wake_stream", "is one of streams: each wake would ask for the next one")
+    webhook = spec.webhook if is_webhook else None
+    return Wanted(spec.type, pattern, streams, webhook, wake_stream, spec.lease_ttl_ms, spec.description)
+
+
+def normalize_paths(paths: Sequence[str], max_path_bytes: int) -> tuple[str, ...]:
+    """Validate stream paths and return them sorted, without duplicates or surrounding slashes."""
+    if len(paths) > MAX_STREAMS_PER_REQUEST:
+        raise invalid("streams", f"names more than {MAX_STREAMS_PER_REQUEST} streams: use a pattern")
+    return tuple(sorted({_check_path(each.strip("/"), "streams", max_path_bytes) for each in paths}))
+
+
+def _check_path(path: str, field: str, max_bytes: int) -> str:
+    try:
+        return stream_path(path, field, max_bytes)
+    except BadRequest as error:
+        raise invalid(field, error.rule) from None
