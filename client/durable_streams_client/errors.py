@@ -39,6 +39,7 @@ something. Of a producer's batch, or whatever else may be sent twice, both may c
 sending was lost, a refusal of the second says nothing of the first, and has ``maybe_applied``.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Self
 
@@ -316,7 +317,7 @@ class Rejection:
         return error
 
 
-_REJECTIONS: dict[str, type[SubscriptionError]] = {
+_REJECTIONS: Mapping[str, type[SubscriptionError]] = {
     "SUBSCRIPTION_NOT_FOUND": SubscriptionNotFoundError,
     "SUBSCRIPTION_ALREADY_EXISTS": SubscriptionExistsError,
     "NO_PENDING_WORK": NoWorkError,

@@ -1,6 +1,6 @@
 """Subscription operations over the ``Subscriptions`` gRPC service."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 import grpc
@@ -10,7 +10,7 @@ from durable_streams_client.types import CallOptions, LeaseRef, SubscriptionInfo
 from durable_streams_proto.v1 import subscriptions_pb2 as pb
 from durable_streams_proto.v1.subscriptions_pb2_grpc import SubscriptionsStub
 
-TYPES: dict[types.SubscriptionType, "pb.SubscriptionType.ValueType"] = {
+TYPES: Mapping[types.SubscriptionType, "pb.SubscriptionType.ValueType"] = {
     "webhook": pb.SUBSCRIPTION_TYPE_WEBHOOK,
     "pull-wake": pb.SUBSCRIPTION_TYPE_PULL_WAKE,
 }
