@@ -230,7 +230,7 @@ def check_world(world: World) -> None:
     assert not world.app.live._open
     assert not any(world.metrics.live_readers.values())
     assert (world.driver.admission.waiting, world.driver.admission.inflight_bytes) == (0, 0)
-    for meta in world.group.store.committed._metas.values():
+    for meta in world.driver.replica.store.committed._metas.values():
         meta.check()
 
 

@@ -55,7 +55,7 @@ a write that failed half-way, or an item too large in a batch, left bytes and sh
 readers saw bytes that were not synced, and half a frame
     test_durability.py::test_nobody_sees_what_is_not_durable
     test_durability.py::test_a_stream_that_is_created_or_deleted_is_so_only_once_that_is_durable
-    tests/cluster/replica/test_group.py::test_nothing_is_applied_visible_or_answered_before_it_is_durable
+    tests/cluster/replica/test_replica.py::test_nothing_is_applied_visible_or_answered_before_it_is_durable
 an offset that a client invented was read as a length
     test_live.py::test_an_offset_inside_an_append_is_no_place_to_read_from
 a PUT with a chunked body was taken for an empty one
@@ -121,7 +121,7 @@ the default data directory was a temporary one
 a variable of the environment turned syncing off
     cannot occur here: no setting is about syncing but --in-memory, which has no directory
 a consensus library had a bug in its safety
-    tests/cluster/replica/test_group.py::test_crash_at_every_point
+    tests/cluster/replica/test_replica.py::test_crash_at_every_point
     tests/cluster/raft/test_scripts.py::test_script
 figures in which syncing was faster than not syncing were published
     cannot concern a node: benchmarks/ counts the syncs of each server from outside

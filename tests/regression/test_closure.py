@@ -146,7 +146,7 @@ def test_a_crash_leaves_the_last_append_and_the_closure_or_neither() -> None:
     seen = []
     for survived in range(begun, len(node.batches) + 1):
         again = Node(node.batches[:survived]).boot()
-        view = again.replica.group.store.committed
+        view = again.replica.store.committed
         ref = view.find("s")
         assert ref is not None
         meta, state = view.meta(ref), view.producer(ref, "p")

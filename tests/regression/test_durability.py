@@ -71,7 +71,7 @@ HISTORY: list[tuple[str, Command]] = [
 
 def state(node: Node) -> list[object]:
     """All that can be asked about both paths."""
-    view = node.replica.group.store.committed
+    view = node.replica.store.committed
     found: list[object] = []
     for path in ("s", "f"):
         ref = view.find(path)

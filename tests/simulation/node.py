@@ -212,10 +212,10 @@ class Life:
             tasks=[self.driver.run_maintenance, documents.run, documents.calm, *subscribing.chores],
             leader_tasks=[self.compactor.round],
         )
-        self._turn, self.replica.turn = self.replica.turn, self._watched_turn  # type: ignore[method-assign]
+        self._turn, self.replica.step = self.replica.step, self._watched_turn  # type: ignore[method-assign]
         if node.world.seed % CHECKS_RESTS == 0:
-            self._rests, self.replica.rests = self.replica.rests, self._checked_rests  # type: ignore[method-assign]
-        sessions = self.replica.group._applier.sessions
+            self._rests, self.replica.idle_ms = self.replica.idle_ms, self._checked_rests  # type: ignore[method-assign]
+        sessions = self.replica._applier.sessions
         self._is_new, sessions.is_new = sessions.is_new, self._watched_is_new  # type: ignore[method-assign]
         membership = MembershipManager(
             joined=joined,
@@ -230,11 +230,11 @@ class Life:
         self._membership.resolve(membership)
         membership.start()
 
-    def _watched_turn(self, now: Now, *, syncing: bool = False) -> Effects:
+    def _watched_turn(self, now: Now, **arguments: Any) -> Effects:
         tenth, (at, count) = int(self.node.world.loop.now_s * 10), self._turns
         self._turns = (tenth, count + 1 if tenth == at else 1)
         assert self._turns[1] < SPINS, f"it took {SPINS} turns in a tenth of a second, and would not end"
-        effects = self._turn(now, syncing=syncing)
+        effects = self._turn(now, **arguments)
         if effects.events:
             self.node.world.observer.events(self, effects.events)
         self.node.world.observer.sent(self.node, effects.outbox)
@@ -244,12 +244,14 @@ class Life:
         """What is left out would have done nothing."""
         rest_ms = self._rests(now, syncing=syncing)
         if rest_ms is not None:
-            released = list(self.replica.group.released)
-            effects = self._turn(now, syncing=syncing)
+            released = list(self.replica._gate._released)
+            effects = self._turn(
+                now, admission=self.driver.admission, prepare=self.streams.lifetimes.prepare, syncing=syncing
+            )
             assert not effects.batch, "a turn that was left out would have written something"
             nothing = Effects(effects.batch, outbox=released, held_ms=rest_ms)
             assert effects == nothing, f"a turn that was left out would have done something: {effects}"
-            self.replica.group.released = released
+            self.replica._gate._released = released
         return rest_ms
 
     def _watched_is_new(self, origin: int, number: int) -> bool:
@@ -308,9 +310,9 @@ class Life:
         if self.node.world.faults.stopped or not self.serves:
             return
         self.stopping = True
-        led = self.replica.group.core.role is Role.LEADER
+        led = self.replica.core.role is Role.LEADER
         await self.driver.transfer_leadership()
-        self.node.world.marks["transfer"] += led and self.replica.group.core.role is not Role.LEADER
+        self.node.world.marks["transfer"] += led and self.replica.core.role is not Role.LEADER
         self.app.drain()
         self.draining = True
         if self.driver.failure is None:
@@ -350,7 +352,7 @@ class Node:
     @property
     def core(self) -> RaftCore | None:
         """Its part in Raft, if it has one now."""
-        return self.life.replica.group.core if self.life is not None and self.life.serves else None
+        return self.life.replica.core if self.life is not None and self.life.serves else None
 
     def dice(self, below: int) -> int:
         """By chance, but perhaps not by as much as that: then several stand for election at once."""

@@ -73,8 +73,8 @@ def test_what_ended_for_a_leader_that_was_is_asked_of_the_one_that_is() -> None:
         life = second.life
         assert life is not None
         await asyncio.sleep(0.2)
-        ref = life.replica.group.store.committed.find("w")
-        meta = life.replica.group.store.committed.meta(ref) if ref is not None else None
+        ref = life.replica.store.committed.find("w")
+        meta = life.replica.store.committed.meta(ref) if ref is not None else None
         assert ref is not None
         assert meta is not None
         assert isinstance(await ask(third, lambda life: life.streams.read("w", From.START)), Page)
@@ -125,7 +125,7 @@ def test_the_only_voter_that_is_left_leads_again() -> None:
             await ask(first, lambda life: life.endpoint.change(Remove(gone.name), "", handed_on=False))
 
         async def hand_over(life: Life) -> None:
-            life.replica.group.transfer_to(second.name)
+            life.replica.transfer_to(second.name)
             life.driver._ready_loop.schedule_step()
 
         await remove(third)

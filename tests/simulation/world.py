@@ -249,7 +249,7 @@ class World:
         await self._equal()
         leader = self.leader
         if self.mixed and leader is not None and leader.life is not None:
-            self.marks["upgraded"] += leader.life.replica.group.levels.used == NEXT_LEVEL
+            self.marks["upgraded"] += leader.life.replica.levels.used == NEXT_LEVEL
         await asyncio.sleep(1)
         for tail in self.tails:
             tail.finish()
@@ -355,7 +355,7 @@ class World:
         lives, leader = [node.serving for node in self.nodes], self.leader
         if leader is None or leader.core is None or leader.core.status().committed < leader.core.log.last:
             return False
-        return all(life is not None and life.replica.group.pending == 0 for life in lives)
+        return all(life is not None and life.replica.pending == 0 for life in lives)
 
     def _state(self) -> str:
         return "; ".join(

@@ -93,6 +93,6 @@ async def leading() -> tuple[Driver, Followers]:
     driver, followers = one_of(Membership.of(HERE, NEXT, OTHER))
     replica = driver.replica
     await start_driver(driver)
-    while not replica.group.can_read:  # noqa: ASYNC110  # time is simulated
+    while not replica.is_active_leader:  # noqa: ASYNC110  # time is simulated
         await asyncio.sleep(0.01)
     return driver, followers

@@ -183,10 +183,6 @@ class World:
         self.streams = streams
         self.driver._ready_loop.start(streams.lifetimes)
 
-    @property
-    def group(self) -> Any:
-        return self.driver.replica.group
-
 
 async def started(
     kv: StallingKv | None = None, limits: Limits | None = None, begun_ms: int = 5_000, **overrides: Any

@@ -1,14 +1,17 @@
-"""The shell: the event loop, the disk's thread, and everything that can block or fail.
+"""The asyncio shell around the sans-I/O replica: timers, disk I/O and peer messages.
 
-===========  ============================  ===========================================================
-task         who owns it                   what it does
-===========  ============================  ===========================================================
-turns        ``driver.Driver``             runs ``Replica.turn`` and carries out its effects
-disk thread  ``disk.Disk``                 ``sync`` and ``flush``, one at a time
-jobs         ``jobs.Jobs``                 every second: overdue operations, streams whose time is up
-dialers      ``peers.Peers``               one for each of the two streams to each peer
-===========  ============================  ===========================================================
+Services and features use only ``handle.GroupHandle``. The server, membership and admin packages use the operations of
+``driver.Driver`` and its ``status.DriverStatus``. No other package touches a running replica.
 
-``service.LocalStreams`` is ``api.Streams`` on top of the driver. ``peers`` is the door to the other nodes, and made of
-``peer_*``; only ``grpc_*`` know of gRPC, which is for clients.
+Modules:
+    driver: Construction, lifecycle, periodic maintenance and node-level operations.
+    handle, status: The interfaces for other packages.
+    ready_loop, scheduler, ticker: Stepping the replica and executing its effects.
+    admission, disk_space: Backpressure and protection of a nearly full disk.
+    disk_io: The disk thread, syncs and storage maintenance.
+    leader_transfer, removal: Giving up leadership, and leaving the cluster.
+    wall_clock: Protection against jumps of the wall clock.
+    metrics, write_tracing: Telemetry.
+
+May depend on ``common``, ``telemetry``, ``raft``, ``streams``, ``api``, ``storage``, ``replica`` and ``transport``.
 """

@@ -11,6 +11,7 @@ from durable_streams_cluster.api.future import Answer, Told
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded, StorageFull, Unavailable
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.disk_space import NO_ROOM, DiskSpace, only_asks
+from durable_streams_cluster.raft import Room
 from durable_streams_cluster.replica.effects import Abandoned, Effects
 from durable_streams_cluster.replica.messages import Reason
 from durable_streams_cluster.replica.replica import Replica
@@ -35,7 +36,7 @@ _REJECTIONS: Final[Mapping[Reason, Callable[[], ClusterError]]] = {
 
 
 class Admission:
-    """Gatekeeper and accountant of this node's writes in flight.
+    """Gatekeeper and accountant of this node's writes in flight. Implements ``AdmissionPolicy``.
 
     The local disk matters only while this node is the leader. Any other leader checks its own.
 
@@ -69,7 +70,7 @@ class Admission:
             raise Overloaded("too many bytes are waiting to be stored; nothing was stored")
         if self.waiting >= self._limits.max_pending_proposals:
             raise Overloaded("too many operations are waiting; nothing was stored")
-        if grows(command) and self._replica.group.leads and not self._has_space(command, size):
+        if grows(command) and self._replica.is_leader and not self._has_space(command, size):
             raise StorageFull(NO_ROOM)
         self.inflight_bytes += size
         self.waiting += 1
@@ -79,6 +80,14 @@ class Admission:
         if self.is_stalled:
             return Reason.OVERLOADED
         return Reason.FULL if grows(command) and not self._has_space(command, size) else None
+
+    def disk_pressure(self, incoming_bytes: int) -> Room:
+        """See ``AdmissionPolicy``."""
+        return self._space.room(incoming_bytes)
+
+    def has_emergency_space(self, incoming_bytes: int) -> bool:
+        """See ``AdmissionPolicy``."""
+        return self._space.spares(incoming_bytes)
 
     def release(self, size: int) -> None:
         """Undo one ``admit``."""
@@ -112,8 +121,8 @@ class Admission:
     def _has_space(self, command: Create | Append | Compact, size: int) -> bool:
         # Every byte is written twice: to the Raft log, and again when it is applied.
         incoming = 2 * (self.inflight_bytes + size)
-        if self._space.has(incoming) and not self._replica.group.core.lacks_room:
+        if self._space.has(incoming) and not self._replica.core.lacks_room:
             return True
         if isinstance(command, Compact) or (command.body and not self._space.has(incoming, stays=False)):
             return False
-        return only_asks(self._replica.group.store.committed, command)
+        return only_asks(self._replica.store.committed, command)

@@ -68,8 +68,8 @@ class Driver:
         is called at most once, with the error that stopped the node; the process must then exit.
         """
         self.replica = replica
-        self.identity = replica.group.identity
-        self.startup_state = replica.group.begun
+        self.identity = replica.identity
+        self.startup_state = replica.startup_state
         self.clock = NodeClock(clock)
         self.space = DiskSpace()
         self.admission = Admission(limits, self.space, replica)
@@ -109,7 +109,7 @@ class Driver:
         self._ready_loop.start(hooks)
         self._ticker.start()
         self._removal.check_log()
-        if self.replica.group.alone:
+        if self.replica.is_sole_voter:
             await self._ready_loop.wait_until_elected()
 
     async def wait_until_serving(self) -> None:
@@ -143,8 +143,8 @@ class Driver:
             self._ready_loop.reclaim_space()
             self._ready_loop.check_disk()
             disk_pressure.check()
-            if self.replica.group.by_itself:  # A single member gets no ticks, which do this otherwise.
-                self.replica.group.lead.look(self.group.cluster_time_ms())
+            if self.replica.is_sole_member:  # A single member gets no ticks, which do this otherwise.
+                self.replica.proposer.update_feature_level(self.group.cluster_time_ms())
 
     async def _record_time(self) -> None:
         while True:
@@ -175,7 +175,7 @@ class Driver:
         """Stop the disk thread and close the store. Block for a bounded time, and return False if the disk hangs."""
         self._is_closed = True
         self._ready_loop.stop()
-        self.replica.group.close()
+        self.replica.close()
         return self._disk.close() and self._disk.release()
 
     @property
@@ -213,9 +213,9 @@ class Driver:
             Why the peer must be rejected, or None.
 
         """
-        rollback = self.replica.group.core.lives.objection(node, instance_id, startup_state)
+        rollback = self.replica.core.lives.objection(node, instance_id, startup_state)
         if rollback is None:
-            self.replica.group.levels.heard(node, feature_level)
+            self.replica.levels.heard(node, feature_level)
         return rollback
 
     def mark_removed(self, reported_by: NodeId) -> None:
@@ -226,15 +226,15 @@ class Driver:
 
     def status(self) -> DriverStatus:
         """Return a snapshot of the replica's state."""
-        replica, core = self.replica, self.replica.group.core
+        replica, core = self.replica, self.replica.core
         raft = core.status()
         return DriverStatus(
             role=raft.role,
             term=core.term,
             leader=raft.leader,
-            is_active_leader=replica.group.can_read,
-            is_sole_voter=replica.group.alone,
-            leaderless_ticks=replica.group.leaderless_ticks,
+            is_active_leader=replica.is_active_leader,
+            is_sole_voter=replica.is_sole_voter,
+            leaderless_ticks=replica.leaderless_ticks,
             membership=core.membership,
             removed_instances=core.applied_membership.removed,
             first_index=core.log.first,
@@ -242,7 +242,7 @@ class Driver:
             committed_index=raft.committed,
             applied_index=raft.applied,
             followers=raft.followers,
-            feature_level=replica.group.levels.applied,
+            feature_level=replica.levels.applied,
             disk=DiskStatus(
                 free_bytes=max(0, self.space.free),
                 size_bytes=self.space.size,
@@ -260,7 +260,7 @@ class Driver:
 
     def change_membership(self, request: Wish, on_result: Callable[[Result], None]) -> None:
         """Start a configuration change on the leader. ``on_result`` is called once, unless the node fails."""
-        self.replica.group.change(request, on_result)
+        self.replica.members.ask(request, on_result)
         self._ready_loop.schedule_step()
 
     async def transfer_leadership(self, to: NodeId | None = None) -> bool:

@@ -37,7 +37,7 @@ class GroupHandle:
         clock: NodeClock,
         tracer: WriteTracer | None,
     ) -> None:
-        self.view = replica.group.store.committed
+        self.view = replica.store.committed
         self.notifier = ready_loop.notifier
         self._replica = replica
         self._ready_loop = ready_loop
@@ -108,41 +108,41 @@ class GroupHandle:
     @property
     def is_leader(self) -> bool:
         """Whether this node is the leader, as far as it knows."""
-        return self._replica.group.leads
+        return self._replica.is_leader
 
     @property
     def is_active_leader(self) -> bool:
         """Whether this node is the leader and ``view`` includes everything committed in earlier terms."""
-        return self._replica.group.can_read
+        return self._replica.is_active_leader
 
     @property
     def is_sole_voter(self) -> bool:
         """Whether this node is the only voter, so that reads need no quorum check."""
-        return self._replica.group.alone
+        return self._replica.is_sole_voter
 
     @property
     def is_cut_off(self) -> bool:
         """Whether this node was removed, or has had no leader for so long that clients should go elsewhere."""
-        return self._replica.group.leaderless_ticks >= CUT_OFF_TICKS or self._removal.is_removed
+        return self._replica.leaderless_ticks >= CUT_OFF_TICKS or self._removal.is_removed
 
     @property
     def term(self) -> Term:
         """The current Raft term."""
-        return self._replica.group.core.term
+        return self._replica.core.term
 
     @property
     def leader(self) -> NodeId | None:
         """The leader of the current term, if known."""
-        return self._replica.group.core.leader
+        return self._replica.core.leader
 
     @property
     def leader_since_ms(self) -> int:
         """The cluster time at which this node last became the leader."""
-        return self._replica.group.lead.since_ms
+        return self._replica.proposer.leader_since_ms
 
     def cluster_time_ms(self) -> int:
         """Return the current cluster time, on which TTLs, leases and retention are based."""
-        return self._replica.group.time.at(self._clock.now())
+        return self._replica.time.at(self._clock.now())
 
     def wall_ms(self) -> int:
         """Return Unix time in milliseconds, excluding recent forward jumps (see ``WallClock``)."""
@@ -150,7 +150,7 @@ class GroupHandle:
 
     def has_clock_skew(self) -> bool:
         """Return whether the other voters' wall clocks contradict this node's."""
-        core = self._replica.group.core
+        core = self._replica.core
         return core.clocks.is_doubted(core.membership.voters, *self._clock.now())
 
     @property

@@ -10,7 +10,8 @@ from durable_streams_cluster.driver.admission import NodeReplica
 from durable_streams_cluster.driver.ready_loop import ReadyLoop
 from durable_streams_cluster.driver.removal import Removal
 from durable_streams_cluster.driver.wall_clock import NodeClock
-from durable_streams_cluster.raft import LeaderChanged, Room
+from durable_streams_cluster.raft import LeaderChanged, RaftCore, Room
+from durable_streams_cluster.raft.progress import State
 from durable_streams_cluster.replica.effects import ReplicaEvent
 
 log = logging.getLogger(__name__)
@@ -21,6 +22,28 @@ LOW_DISK_CHECKS = 3
 """Consecutive checks below the healthy watermark before a low-disk transfer."""
 COOLDOWN_MS = 60_000
 """Minimum time between two low-disk transfers from this node."""
+
+
+def choose_transferee(core: RaftCore, max_pressure: Room = Room.NONE) -> NodeId | None:
+    """Return the best voter to become the next leader, ignoring those above ``max_pressure``.
+
+    A candidate must be accepting entries, or be full but have the whole log. Voters that would reject appends for lack
+    of space rank last. Among the others, disk pressure only breaks ties, because a draining leader must wait until the
+    transferee has caught up. Returns None on a follower, or if no voter is known to be reachable.
+    """
+    status = core.status()
+
+    def is_candidate(node: NodeId) -> bool:
+        each = status.followers.get(node)
+        if each is None or each.room > max_pressure:
+            return False
+        return each.state is State.REPLICATE or (each.room is Room.NONE and each.match == status.last.index)
+
+    def rank(node: NodeId) -> tuple[bool, bool, int, int]:
+        each = status.followers[node]
+        return each.active, each.room < Room.LOW, each.match, -each.room
+
+    return max(filter(is_candidate, core.membership.voters), key=rank, default=None)
 
 
 class LeaderTransfer:
@@ -42,17 +65,17 @@ class LeaderTransfer:
         """
         replica = self._replica
         for _ in range(ATTEMPTS):
-            if not replica.group.leads or self._ready_loop.failure is not None or self._removal.is_removed:
+            if not replica.is_leader or self._ready_loop.failure is not None or self._removal.is_removed:
                 break
-            transferee = to or replica.group.successor()
-            if transferee is None or not replica.group.transfer_to(transferee):
+            transferee = to or choose_transferee(replica.core)
+            if transferee is None or not replica.transfer_to(transferee):
                 return False
             log.info("handing over to %s", transferee)
             self._attempt = asyncio.get_running_loop().create_future()
             self._ready_loop.schedule_step()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._attempt, ATTEMPT_S)
-        return not replica.group.leads
+        return not replica.is_leader
 
     def end_attempt(self) -> None:
         """Stop waiting for the current attempt: another node is the leader, or the transferee is unreachable."""
@@ -60,7 +83,7 @@ class LeaderTransfer:
             finish(self._attempt)
 
     def _on_event(self, event: ReplicaEvent) -> None:
-        if isinstance(event, LeaderChanged) and event.leader not in (None, self._replica.group.identity.node):
+        if isinstance(event, LeaderChanged) and event.leader not in (None, self._replica.identity.node):
             self.end_attempt()
 
 
@@ -84,12 +107,12 @@ class DiskPressureMonitor:
     def check(self) -> None:
         """Log changes in disk pressure and start a transfer if one is due. Call this once per second."""
         self._log_changes()
-        pressure = self._replica.group.core.room
-        self._low_checks = self._low_checks + 1 if self._replica.group.leads and pressure is not Room.PLENTY else 0
+        pressure = self._replica.core.room
+        self._low_checks = self._low_checks + 1 if self._replica.is_leader and pressure is not Room.PLENTY else 0
         required = LOW_DISK_CHECKS if pressure < Room.LOW else 1
         if self._low_checks < required or self._clock.steady_ms() < self._not_before_ms:
             return
-        transferee = self._replica.group.successor(Room.PLENTY)
+        transferee = choose_transferee(self._replica.core, Room.PLENTY)
         if transferee is None:
             return
         self._not_before_ms = self._clock.steady_ms() + COOLDOWN_MS
@@ -97,14 +120,14 @@ class DiskPressureMonitor:
         self._task = asyncio.create_task(self._transfer.run(transferee), name="low-disk transfer")
 
     def _log_changes(self) -> None:
-        core = self._replica.group.core
+        core = self._replica.core
         if core.lacks_room != self._quorum_lacked_space:
             self._quorum_lacked_space = core.lacks_room
             if core.lacks_room:
                 log.warning("the disks of too many other members are almost full: appends and new streams get 507")
             else:
                 log.info("enough members have room again: appends are taken")
-        is_full = not self._replica.group.leads and core.room is Room.NONE
+        is_full = not self._replica.is_leader and core.room is Room.NONE
         if is_full != self._was_full:
             self._was_full = is_full
             if is_full:

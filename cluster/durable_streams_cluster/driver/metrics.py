@@ -46,16 +46,16 @@ class DriverCollector:
     def collect(self) -> Iterator[Metric]:
         """Yield the current metric families."""
         driver = self._driver
-        group = driver.replica.group
-        core = group.core
-        identity = {(self._cluster, str(group.identity.node)): 1}
+        replica = driver.replica
+        core = replica.core
+        identity = {(self._cluster, str(replica.identity.node)): 1}
         yield gauge("cluster_info", "Cluster ID and node name; always 1.", identity, "cluster", "node")
         yield from write_path_gauges(
             inflight_bytes=driver.admission.inflight_bytes,
             proposals_pending=driver.admission.waiting,
             clock_untrusted=driver.clock.wall.doubted
-            or (group.leads and core.clocks.is_doubted(core.membership.voters, *driver.clock.now())),
-            follower_disk_full=not group.leads and core.room is Room.NONE,
+            or (replica.is_leader and core.clocks.is_doubted(core.membership.voters, *driver.clock.now())),
+            follower_disk_full=not replica.is_leader and core.room is Room.NONE,
         )
         yield from self._storage()
         yield from self._raft()
@@ -70,11 +70,11 @@ class DriverCollector:
             yield gauge(f"disk_{name}", _DISK_HELP[name], value)
 
     def _raft(self) -> Iterator[Metric]:
-        group = self._driver.replica.group
-        core, log = group.core, group.core.log
+        replica = self._driver.replica
+        core, log = replica.core, replica.core.log
         yield gauge("raft_is_leader", "1 while this node is the leader.", core.role is Role.LEADER)
         yield gauge("raft_has_leader", "1 while this node knows a leader.", core.leader is not None)
-        yield gauge("raft_is_voter", "1 while this node is a voter.", group.identity.node in core.membership.voters)
+        yield gauge("raft_is_voter", "1 while this node is a voter.", replica.identity.node in core.membership.voters)
         yield gauge("raft_voters", "Number of voters.", len(core.membership.voters))
         yield gauge("raft_term", "Current Raft term.", core.term)
         yield gauge("raft_committed_index", "Highest log index that this node knows to be committed.", log.committed)
@@ -101,7 +101,7 @@ class DriverCollector:
         """Return the wall time of the oldest log entry, or None if there is none or it cannot be read."""
         if first != self._oldest[0] and self._driver.failure is None:
             try:
-                entry = self._driver.replica.group.log.entry(first)
+                entry = self._driver.replica.log.entry(first)
             except StorageError:  # Reported by whichever operation needs the entry; a scrape must not fail.
                 return None
             self._oldest = (first, entry.wall_ms if entry is not None else None)

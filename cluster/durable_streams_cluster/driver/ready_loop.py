@@ -1,8 +1,8 @@
 """The Ready loop: step the replica and execute its effects in the order that the ``replica`` package requires.
 
-At most one sync and one log entry are in flight (see ``Lead.holds``). Input that arrives meanwhile shares the next
-step's batch. Under load, the latency of a quorum's disks therefore sets the batch size, and an idle node responds after
-a single sync.
+At most one sync and one log entry are in flight (see ``Proposer.is_batching``). Input that arrives meanwhile shares the
+next step's batch. Under load, the latency of a quorum's disks therefore sets the batch size, and an idle node responds
+after a single sync.
 """
 
 import asyncio
@@ -56,7 +56,7 @@ class LeaderHooks(Protocol):
 
 
 class ReadyLoop:
-    """The only caller of ``Replica.turn``, and the only writer of the store.
+    """The only caller of ``Replica.step``, and the only writer of the store.
 
     Other components queue input on the replica and then ask for a step. They learn of results by subscribing to events.
 
@@ -123,9 +123,6 @@ class ReadyLoop:
         """Start running steps. Input that arrived earlier stays queued until the first one."""
         if self.failure is None:
             self._hooks = hooks
-        self._replica.group.lead.prepare = hooks.prepare
-        self._replica.group.lead.refuses = self._admission.check_forwarded
-        self._replica.group.intake.room, self._replica.group.intake.spares = self._space.room, self._space.spares
         self.check_disk()  # Precedes the first sync, and therefore the first request served.
 
     async def wait_until_elected(self) -> None:
@@ -173,7 +170,7 @@ class ReadyLoop:
     def schedule_proposals(self) -> None:
         """Schedule a step for new proposals, unless work in flight will end in a step that they can share."""
         steps = self._steps
-        if not (steps.is_due or self._syncs.in_flight or (steps.has_deadline and self._replica.holds)):
+        if not (steps.is_due or self._syncs.in_flight or (steps.has_deadline and self._replica.proposer.is_batching)):
             steps.soon()
 
     def schedule_reads(self) -> None:
@@ -183,10 +180,10 @@ class ReadyLoop:
 
     def deliver(self, sender: NodeId, instance_id: int, messages: list[PeerMessage]) -> None:
         """Pass a peer's messages to the replica."""
-        if self._stalled is not None and self._replica.group.waiting_messages > MAX_QUEUED_MESSAGES:
+        if self._stalled is not None and self._replica.queued_messages > MAX_QUEUED_MESSAGES:
             return  # Bound memory during a stall. To the sender, this is message loss.
         try:
-            self._replica.deliver(sender, self._replica.believed(sender, instance_id, messages))
+            self._replica.deliver(sender, self._replica.filter_stale_instance(sender, instance_id, messages))
         except Exception as error:  # As in a step, this is a fault of the node and not of the connection.
             self.fail(error)
         if not self._try_skip_step():
@@ -200,7 +197,7 @@ class ReadyLoop:
         """
         if self._hooks is None or self._stalled is not None:
             return
-        if self._replica.stamp(self._clock.now(), counts=self._hooks.needs_cluster_time):
+        if self._replica.record_time(self._clock.now(), required=self._hooks.needs_cluster_time):
             self._steps.soon()
 
     def abandon_requests(self, before_ms: int, reason: str) -> None:
@@ -252,7 +249,9 @@ class ReadyLoop:
         if hooks is None or self._is_paused:
             return
         try:
-            effects = self._replica.turn(self._clock.now(), syncing=self._syncs.in_flight)
+            effects = self._replica.step(
+                self._clock.now(), admission=self._admission, prepare=hooks.prepare, syncing=self._syncs.in_flight
+            )
             if self._tracer is not None:
                 self._tracer.after_step()
             self._execute(effects, hooks)
@@ -261,10 +260,10 @@ class ReadyLoop:
         self._notify_if_idle()
 
     def _try_skip_step(self) -> bool:
-        """Return whether a step can be skipped (see ``Replica.rests``), and schedule a later one if needed."""
+        """Return whether a step can be skipped (see ``Replica.idle_ms``), and schedule a later one if needed."""
         if self._steps.is_due or self._is_paused or self._tracer is not None or self._hooks is None:
             return False
-        idle_ms = self._replica.rests(self._clock.now(), syncing=self._syncs.in_flight)
+        idle_ms = self._replica.idle_ms(self._clock.now(), syncing=self._syncs.in_flight)
         if idle_ms:
             self._steps.within(idle_ms)
         return idle_ms is not None
@@ -298,7 +297,7 @@ class ReadyLoop:
             self._steps.soon()
         if effects.held_ms:
             self._steps.within(effects.held_ms)
-        if not self._elected.done() and self._replica.group.can_read:
+        if not self._elected.done() and self._replica.is_active_leader:
             self._elected.set_result(None)
 
     def _send(self, effects: NodeEffects) -> None:

@@ -48,7 +48,7 @@ class Removal:
 
     def check_log(self) -> None:
         """Detect, at startup, a removal that an earlier run applied."""
-        self._check(self._replica.group.core.applied_membership.removed)
+        self._check(self._replica.core.applied_membership.removed)
 
     def mark_removed(self, source: str) -> None:
         """Record the removal, as reported by ``source``. Later calls have no effect."""
@@ -73,7 +73,7 @@ class Removal:
             self._check(event.membership.removed)
 
     def _check(self, removed: tuple[int, ...]) -> None:
-        if self._replica.group.identity.instance_id in removed:
+        if self._replica.identity.instance_id in removed:
             self.mark_removed("its own log")
 
     def _abandon_requests(self) -> None:
@@ -82,5 +82,5 @@ class Removal:
         Other writes may be in a log, and the leader's response may still arrive. They fail with an unknown outcome when
         they time out or the node shuts down.
         """
-        self._admission.abandon(self._replica.group.give_up(_END_OF_TIME_MS, given=self._is_shutting_down), REMOVED)
+        self._admission.abandon(self._replica.give_up(_END_OF_TIME_MS, sent=self._is_shutting_down), REMOVED)
         self._ready_loop.schedule_step()

@@ -36,7 +36,7 @@ class Ticker:
 
     @property
     def _needs_ticks(self) -> bool:
-        return not (self._replica.group.by_itself and self._replica.group.leads)
+        return not (self._replica.is_sole_member and self._replica.is_leader)
 
     def _tick(self) -> None:
         self._next = None

@@ -47,7 +47,7 @@ class WriteTracer:
 
     def trace(self, command: Command, answer: Answer) -> None:
         """Follow a write from now on, if whoever asks for it keeps a trace."""
-        attributes = {"durable_streams.path": command.path, "durable_streams.node": self._replica.group.identity.node}
+        attributes = {"durable_streams.path": command.path, "durable_streams.node": self._replica.identity.node}
         span = self._traces.operation(type(command).__name__.lower(), attributes)
         if span is not None:
             write = _Write(span, {"propose": self._traces.step("propose", span)})
@@ -58,14 +58,14 @@ class WriteTracer:
         """A turn was taken."""
         if self._proposed:
             proposed, self._proposed = self._proposed, []
-            if self._replica.group.waits:  # Some of them; others are answered already.
+            if self._replica.has_unsent_writes:  # Some of them; others are answered already.
                 self._proposed = [write for write in proposed if write.steps]
             else:
                 for write in proposed:
                     self._give(write)
         if not self._given:
             return
-        log = self._replica.group.core.log
+        log = self._replica.core.log
         for write in self._given:
             if write.index and write.index <= log.committed and write.end("replicate"):
                 write.steps["apply"] = self._traces.step("apply", write.span)
@@ -77,8 +77,8 @@ class WriteTracer:
         if not write.end("propose"):
             return  # It was given up.
         write.steps["replicate"] = self._traces.step("replicate", write.span)
-        if self._replica.group.leads:
-            write.index = self._replica.group.core.log.last
+        if self._replica.is_leader:
+            write.index = self._replica.core.log.last
             write.steps["sync"] = self._traces.step("sync", write.span)
         self._given.append(write)
 

@@ -1,11 +1,16 @@
-"""The Raft core: consensus as a machine that is told what happened and says what to do.
+"""The Raft consensus algorithm as a deterministic, sans-I/O state machine.
 
-The loop of its caller is in ``ready.Ready``; the machine is ``core.RaftCore``. In which order to read: ``messages`` are
-the values, ``log`` holds the newest entries over a ``LogReader``, ``state`` is what a member knows; ``follower``,
-``candidate`` and ``leader`` are what each role does with it; ``progress`` is one follower in a leader's eyes, ``reads``
-the reads that wait for a round, ``quorum`` counts, ``membership`` says who does, ``lives`` tells who has forgotten what
-it promised, ``invariants`` is what must hold after each step.
-Nothing here reads a clock, draws a random number or touches a disk.
+``core.RaftCore`` is the entry point, and ``ready.Ready`` describes the loop that its caller must run.
+
+Modules:
+    messages, log, state: Wire types, the cached tail of the log, and a member's state.
+    follower, election, leader: The behavior of each role.
+    progress, quorum, read_index: Replication progress, majority arithmetic and linearizable reads.
+    membership: Single-server configuration changes.
+    rollback_detection, clock_skew: Detection of stale data directories and of diverging wall clocks.
+    status: Snapshots of the core's state.
+
+May depend only on ``common``. It must not read a clock, draw a random number or access a disk.
 """
 
 from durable_streams_cluster.raft.core import FEATURE_LEVEL, RaftCore
@@ -43,6 +48,7 @@ from durable_streams_cluster.raft.messages import (
     VoteReply,
     entry_crc,
 )
+from durable_streams_cluster.raft.read_index import ReadContext
 from durable_streams_cluster.raft.ready import (
     BecameLeader,
     Event,
@@ -87,6 +93,7 @@ __all__ = [
     "Outgoing",
     "Promote",
     "RaftCore",
+    "ReadContext",
     "Readdress",
     "Ready",
     "Remove",

@@ -35,6 +35,7 @@ from durable_streams_cluster.raft.messages import (
     entry_crc,
 )
 from durable_streams_cluster.raft.progress import State
+from durable_streams_cluster.raft.read_index import ReadContext
 from durable_streams_cluster.raft.ready import Ready
 from durable_streams_cluster.raft.rollback_detection import Lives
 from durable_streams_cluster.raft.state import RaftState, Role, Settings
@@ -326,7 +327,7 @@ class RaftCore:
         self.log.append(Entry(bare.term, bare.index, kind, self.level, cluster_ms, wall_ms, data, seal))
         return EntryId(bare.term, bare.index)
 
-    def read_index(self, token: object) -> None:
+    def read_index(self, token: ReadContext) -> None:
         """Ask for the index from which on a read is linearizable; ``Ready`` answers, or says that it failed here."""
         if self._state.role is Role.LEADER:
             self._state.reads.add(token)

@@ -6,9 +6,17 @@ applied. Reads share rounds; a round rides on heartbeats.
 
 from collections import deque
 from collections.abc import Collection
+from typing import NamedTuple
 
 from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.raft import quorum
+
+
+class ReadContext(NamedTuple):
+    """The caller's identifier of a read request, returned in ``Ready``. ``requester`` is None for a local read."""
+
+    requester: NodeId | None
+    number: int
 
 
 class ReadQueue:
@@ -17,11 +25,11 @@ class ReadQueue:
     def __init__(self) -> None:
         self.round = 0
         """The newest round that was begun."""
-        self._fresh: list[object] = []
-        self._rounds: deque[tuple[int, Index, list[object]]] = deque()
+        self._fresh: list[ReadContext] = []
+        self._rounds: deque[tuple[int, Index, list[ReadContext]]] = deque()
         self._heard: dict[NodeId, int] = {}
 
-    def add(self, token: object) -> None:
+    def add(self, token: ReadContext) -> None:
         """A read that waits for a round to begin."""
         self._fresh.append(token)
 
@@ -38,9 +46,9 @@ class ReadQueue:
         """``node`` answered the heartbeat of round ``number``: it knew of no later term then."""
         self._heard[node] = max(number, self._heard.get(node, 0))
 
-    def answered(self, leader: NodeId, voters: Collection[NodeId]) -> list[tuple[object, Index]]:
+    def answered(self, leader: NodeId, voters: Collection[NodeId]) -> list[tuple[ReadContext, Index]]:
         """The reads whose round a majority has answered, the leader counted, each with its index."""
-        found: list[tuple[object, Index]] = []
+        found: list[tuple[ReadContext, Index]] = []
         while self._rounds:
             number, index, tokens = self._rounds[0]
             heard = [leader, *(node for node, newest in self._heard.items() if newest >= number)]
@@ -50,7 +58,7 @@ class ReadQueue:
             found += [(token, index) for token in tokens]
         return found
 
-    def drop(self) -> list[object]:
+    def drop(self) -> list[ReadContext]:
         """Forget all; the reads that have no answer now."""
         dropped = [token for _, _, tokens in self._rounds for token in tokens] + self._fresh
         self._rounds.clear()

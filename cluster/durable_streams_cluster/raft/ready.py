@@ -5,6 +5,7 @@ import msgspec
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft.membership import Membership
 from durable_streams_cluster.raft.messages import Entry, HardState, Outgoing, SnapshotMeta
+from durable_streams_cluster.raft.read_index import ReadContext
 
 
 class BecameLeader(msgspec.Struct, frozen=True):
@@ -79,8 +80,8 @@ class Ready(msgspec.Struct, frozen=True):
     send_once_durable: tuple[Outgoing, ...] = ()
     committed: tuple[Entry, ...] = ()
     committed_index: Index = Index(0)
-    reads: tuple[tuple[object, Index], ...] = ()
-    failed_reads: tuple[object, ...] = ()
+    reads: tuple[tuple[ReadContext, Index], ...] = ()
+    failed_reads: tuple[ReadContext, ...] = ()
     events: tuple[Event, ...] = ()
 
     @property

@@ -12,7 +12,7 @@ from durable_streams_cluster.raft.log import RaftLog
 from durable_streams_cluster.raft.membership import Membership, Memberships, ReplicaId, decode
 from durable_streams_cluster.raft.messages import Entry, EntryKind, HardState, Message, Outgoing, Room
 from durable_streams_cluster.raft.progress import Progress
-from durable_streams_cluster.raft.read_index import ReadQueue
+from durable_streams_cluster.raft.read_index import ReadContext, ReadQueue
 from durable_streams_cluster.raft.ready import Event, LeaderChanged, MembershipChanged, SteppedDown
 
 
@@ -101,7 +101,7 @@ class RaftState:
         self.send_now: list[Outgoing] = []
         self.send_once_durable: list[Outgoing] = []
         self.events: list[Event] = []
-        self.failed_reads: list[object] = []
+        self.failed_reads: list[ReadContext] = []
         self._read(log.unapplied())
         self._know_members()
 

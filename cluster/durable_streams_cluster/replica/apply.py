@@ -7,7 +7,7 @@ from durable_streams_cluster.raft import Entry, EntryKind
 from durable_streams_cluster.raft.membership import decode
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.feature_level import LevelApplied, Levels
-from durable_streams_cluster.replica.proposals import Own, Proposals, W
+from durable_streams_cluster.replica.proposals import PendingProposal, Proposals, W
 from durable_streams_cluster.replica.sessions import Sessions
 from durable_streams_cluster.replica.state_hash import Did, Hashes
 from durable_streams_cluster.storage.codecs import Session, decode_proposals
@@ -85,10 +85,10 @@ class Applier(Generic[W]):
             ]
         self.hashes.applied(did)
 
-    def _runs(self, entry: Entry) -> Iterator[list[tuple[Command, Own[W] | None]]]:
+    def _runs(self, entry: Entry) -> Iterator[list[tuple[Command, PendingProposal[W] | None]]]:
         """The commands of an entry, and who waits here for their outcome: appends to one path in a row together."""
         here, sessions, index = self._own.incarnation, self.sessions, entry.index
-        run: list[tuple[Command, Own[W] | None]] = []
+        run: list[tuple[Command, PendingProposal[W] | None]] = []
         path = None
         for proposal in decode_proposals(entry.data):
             incarnation, sequence = proposal.origin.incarnation, proposal.origin.sequence

@@ -1,62 +1,61 @@
-"""Whether a follower takes what the leader sends it: not what its disk has no room for.
+"""Follower-side admission control: reject entries and snapshot chunks that do not fit on the disk.
 
-A store that meets a full disk ends its node (``storage.rocks_room``). A follower that takes no entries is only behind:
-it answers heartbeats, shows what it has, and goes on when there is room again. What consensus needs it takes
-nevertheless (``raft.follower``), and what is so little that its memtables can be written out after it.
+Filling the disk would crash the node. A follower that rejects entries merely lags: it answers heartbeats, serves what
+it has, and catches up once space is freed. It still accepts what consensus needs (``raft.follower``), provided that
+its memtables can be flushed afterwards.
 """
-
-from collections.abc import Callable
 
 from durable_streams_cluster.common.ids import NodeId, Term
 from durable_streams_cluster.raft import SCANT_BYTES, AppendEntries, RaftCore, Room
 from durable_streams_cluster.replica.messages import SnapshotChunk
+from durable_streams_cluster.replica.policy import AdmissionPolicy
 
 
-class Intake:
-    """Of one group."""
+class FollowerAdmission:
+    """Tracker of the bytes accepted from the leader within one step."""
 
     def __init__(self) -> None:
-        self.room: Callable[[int], Room] = lambda _: Room.PLENTY
-        """What room there is on the disk for so many bytes more."""
-        self.spares: Callable[[int], bool] = lambda _: True
-        """Whether a full disk takes so many bytes nevertheless."""
-        self._coming = 0
-        """Bytes that were taken in this turn."""
-        self._refused = (Term(0), 0)
-        """Bytes of the largest message that found no room, and the term in which it came."""
+        self._accepted_bytes = 0
+        self._rejected = (Term(0), 0)
+        """The term and size of the largest message that did not fit."""
 
-    def begin(self, term: Term) -> Room:
-        """A turn begins. There is none as long as what was refused finds none: it would be sent again, and in vain."""
-        self._coming = 0
-        return self.room(self._missed(term))
+    def begin_step(self, term: Term, policy: AdmissionPolicy) -> Room:
+        """Start a step and return the disk pressure to report.
 
-    def entries(self, core: RaftCore, sender: NodeId, message: AppendEntries) -> None:
-        """Entries come: the core learns what room there is with them, and sees to them."""
+        The disk counts as full until the rejected message would fit. Otherwise the leader would resend it in vain.
+        """
+        self._accepted_bytes = 0
+        return policy.disk_pressure(self._rejected_bytes(term))
+
+    def step_entries(self, core: RaftCore, sender: NodeId, message: AppendEntries, policy: AdmissionPolicy) -> None:
+        """Pass entries to the core, together with the disk pressure that storing them would cause."""
         if message.term >= core.term:
-            core.know_room(self._weigh(message))
+            core.know_room(self._admit_entries(message, policy))
         core.step(sender, message)
-        core.know_room(self.room(max(self._coming, self._missed(message.term))))
+        core.know_room(policy.disk_pressure(max(self._accepted_bytes, self._rejected_bytes(message.term))))
 
-    def _weigh(self, message: AppendEntries) -> Room:
-        size, missed = sum(len(each.data) for each in message.entries), self._missed(message.term)
-        # Small ones behind a large one that was refused lack it.
-        room = self.room(self._coming + max(size, missed))
-        if room is Room.NONE and not (size <= SCANT_BYTES and self.spares(self._coming + size)):
-            self._refused = (message.term, max(size, missed))
-            return room
-        self._coming += size
-        if size >= missed:
-            self._refused = (message.term, 0)
-        return min(room, Room.LOW)
-
-    def takes(self, chunk: SnapshotChunk) -> bool:
-        """Whether there is room for a piece of a snapshot."""
+    def admit_chunk(self, chunk: SnapshotChunk, policy: AdmissionPolicy) -> bool:
+        """Return whether a snapshot chunk fits, and count it if so."""
         size = sum(len(key) + len(value) for key, value in chunk.pairs)
-        if self.room(self._coming + size) is Room.NONE:
+        if policy.disk_pressure(self._accepted_bytes + size) is Room.NONE:
             return False
-        self._coming += size
+        self._accepted_bytes += size
         return True
 
-    def _missed(self, term: Term) -> int:
-        refused_in, size = self._refused
-        return size if refused_in == term else 0
+    def _admit_entries(self, message: AppendEntries, policy: AdmissionPolicy) -> Room:
+        size, rejected = sum(len(each.data) for each in message.entries), self._rejected_bytes(message.term)
+        # Small entries that follow a rejected large one cannot be appended without it.
+        pressure = policy.disk_pressure(self._accepted_bytes + max(size, rejected))
+        if pressure is Room.NONE and not (
+            size <= SCANT_BYTES and policy.has_emergency_space(self._accepted_bytes + size)
+        ):
+            self._rejected = (message.term, max(size, rejected))
+            return pressure
+        self._accepted_bytes += size
+        if size >= rejected:
+            self._rejected = (message.term, 0)
+        return min(pressure, Room.LOW)
+
+    def _rejected_bytes(self, term: Term) -> int:
+        rejected_term, size = self._rejected
+        return size if rejected_term == term else 0

@@ -1,192 +1,198 @@
-"""What came in at this node and another one leads: given to the leader, and given again until it is answered.
+"""Forwarding of a follower's writes and reads to the leader, in order and with retransmission.
 
-What other nodes forward to a leader, in letters: each is taken only behind the one before.
+``ProposalForwarder`` is the follower's side and ``ForwardSequencer`` the leader's. The follower numbers its batches
+within a run, and starts a new run whenever it retransmits. The leader accepts a batch only directly after its
+predecessor. Without that rule, writes would be reordered in two cases:
 
-Counter-example: while the store stalls a letter is dropped, and the one behind it taken. What the first had is given
-again after three seconds, behind appends that its client had sent later. Or: a write finds no room, what was sent
-behind it does, and the refusal is lost on its way. The first comes again, too late.
+- A stalled leader drops one batch and accepts the next. The first is retransmitted three seconds later, after appends
+  that its client sent later.
+- The leader rejects a write for lack of space and accepts a later one. The rejection is lost, so the first write is
+  retransmitted and stored out of order.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Generic
 
 import msgspec
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import KIB, MAX_ENTRY_BYTES
-from durable_streams_cluster.replica.messages import AskRead, Forward, PeerMessage, ReadAnswer, Reason, Refused
+from durable_streams_cluster.replica.messages import AskRead, Forward, ReadAnswer, Reason, Refused
 from durable_streams_cluster.replica.proposals import Proposals, W
 from durable_streams_cluster.replica.read_barrier import Barriers, R
 from durable_streams_cluster.storage.codecs import Proposal
 from durable_streams_cluster.streams.commands import grows
 
-GIVE_AGAIN_TICKS = 60
-"""If what has waited longest here is not answered for so long, it may be lost. Connections that break are noticed
-sooner; this is for what a peer dropped."""
+RETRANSMIT_TICKS = 60
+"""The oldest request is presumed lost after this long. This catches messages that a peer dropped; a broken connection
+is noticed sooner."""
 BYTES_PER_TICK = 128 * KIB
-"""A tick more for so many bytes of it: it travels to the leader and on from there, and two of it take twice as long."""
+"""A write gets one more tick per this many bytes, because it must travel to the leader and then be replicated."""
 
-_NOBODY: tuple[Term, NodeId | None] = (Term(0), None)
+_NO_LEADER: tuple[Term, NodeId | None] = (Term(0), None)
 
 
-class _Oldest:
-    """What has waited longest: one that a peer dropped must not wait for as long as others are answered."""
+class _OldestRequest:
+    """Age of the oldest open request. Answers to newer requests must not hide that it was dropped."""
 
     def __init__(self) -> None:
         self.number = 0
         self.ticks = 0
-        """For which it was that, since it was given to a leader."""
 
-    def wait(self, number: int) -> int:
-        """A tick passed, and this is it now; 0: nothing waits."""
+    def tick(self, number: int) -> int:
+        """Count a tick for the request that is now the oldest (0 if none), and return its age."""
         self.ticks = self.ticks + 1 if number and number == self.number else 0
         self.number = number
         return self.ticks
 
 
-class Following(Generic[W, R]):
-    """Which leader has got the writes and reads that wait here."""
+class ProposalForwarder(Generic[W, R]):
+    """Sender of this node's open writes and reads to the current leader."""
 
-    def __init__(self, own: Proposals[W], barriers: Barriers[R]) -> None:
-        self._own = own
+    def __init__(self, proposals: Proposals[W], barriers: Barriers[R]) -> None:
+        self._proposals = proposals
         self._barriers = barriers
-        self._given_to = _NOBODY
-        """The term and the leader that what is open was given to."""
-        self._turned_away = False
-        """The node that is taken for the leader gave something back: nothing is given to it until the next tick."""
-        self._write, self._read = _Oldest(), _Oldest()
-        self._upto: Index | None = None
-        """A write that is not seen in the log up to here is lost; None: there is no reason to think so."""
+        self._target = _NO_LEADER
+        """The term and leader to which the open requests were sent."""
+        self._is_paused = False
+        """The presumed leader rejected or lost a request, so nothing is sent until the next tick."""
+        self._write, self._read = _OldestRequest(), _OldestRequest()
+        self._lost_after: Index | None = None
+        """The oldest write is lost if it is not in the log up to this index; None unless it is overdue."""
 
-    def tick(self, *, leads: bool, applied: Index, leader_has: Index) -> None:
-        """Time passed.
+    def tick(self, *, is_leader: bool, applied: Index, leader_last: Index) -> None:
+        """Detect lost requests.
 
         Args:
-            leads: what this node gave itself is in its log, and is not lost.
-            applied: so far the log was applied here.
-            leader_has: so far the leader's had come, as was heard last.
+            is_leader: A leader's own requests cannot be lost.
+            applied: The last index applied on this node.
+            leader_last: The leader's last index, as most recently reported.
 
         """
-        self._turned_away = False
-        if leads:
-            self._write, self._read = _Oldest(), _Oldest()
+        self._is_paused = False
+        if is_leader:
+            self._write, self._read = _OldestRequest(), _OldestRequest()
             return
-        if self._read.wait(self._barriers.oldest) >= GIVE_AGAIN_TICKS:
+        if self._read.tick(self._barriers.oldest) >= RETRANSMIT_TICKS:
             self._read.ticks = 0
             self._barriers.ask_again()
-        patience = GIVE_AGAIN_TICKS + self._own.oldest_bytes // BYTES_PER_TICK
-        if self._write.wait(self._own.oldest) < patience:
-            self._upto = None
+        timeout_ticks = RETRANSMIT_TICKS + self._proposals.oldest_bytes // BYTES_PER_TICK
+        if self._write.tick(self._proposals.oldest) < timeout_ticks:
+            self._lost_after = None
             return
-        # It was given long ago: if it arrived, it is in the log by now. Counter-example for not looking there: disks
-        # are slow, and what comes now is applied in four seconds. All that waits would be given again after three, so
-        # that more comes than before, and nothing is ever in time again.
-        if self._upto is None:
-            self._upto = leader_has
-        if applied >= self._upto:
-            self._given_to = _NOBODY
+        # If the write arrived, it is in the leader's log by now, so apply that far before retransmitting. Otherwise,
+        # with slow disks that take four seconds to apply, every write would be resent after three. The extra load
+        # would then keep every later write late as well.
+        if self._lost_after is None:
+            self._lost_after = leader_last
+        if applied >= self._lost_after:
+            self._target = _NO_LEADER
 
     def lost(self, peer: NodeId) -> None:
-        """What was sent to ``peer`` may be lost."""
-        if peer == self._given_to[1]:
-            self._given_to, self._turned_away = _NOBODY, True
+        """Report that messages to ``peer`` may have been lost."""
+        if peer == self._target[1]:
+            self._target, self._is_paused = _NO_LEADER, True
 
-    def led_by(self, term: Term, leader: NodeId | None) -> None:
-        """Who leads now, perhaps this node: when it is another, or may not have got what waits, it gets all of it."""
-        if (term, leader) != self._given_to:
-            self._given_to = (term, leader)
+    def set_leader(self, term: Term, leader: NodeId | None) -> None:
+        """Set the current leader, which may be this node. After a change or a loss, requeue all open requests."""
+        if (term, leader) != self._target:
+            self._target = (term, leader)
             self._write.ticks = self._read.ticks = 0
-            self._own.give_all_again()
+            self._proposals.give_all_again()
             self._barriers.ask_again()
 
-    def refused(self, refusal: Refused) -> list[tuple[W, Reason]]:
-        """A node did not take writes; the tokens of those that are certainly not stored, and why."""
-        if refusal.incarnation != self._own.incarnation:
-            return []  # They were an earlier life's.
-        for_good = refusal.reason in (Reason.OVERLOADED, Reason.FULL)
-        ended = self._own.refused(refusal.sequences, refusal.run, for_good=for_good)
-        if refusal.run == self._own.run:  # Else what was left of them is behind what was given again since.
-            if refusal.again:
-                self._own.give_again(refusal.again)
-                if for_good:  # Nor does what is behind it find room, and it need not wait to hear that.
-                    ended += self._own.refuse(grows if refusal.reason is Reason.FULL else lambda _: True)
-            self._turned_away |= self._own.waits or not for_good  # with what it refused: not at once again
-        return [(own.token, refusal.reason) for own in ended]
+    def on_rejection(self, rejection: Refused) -> list[tuple[W, Reason]]:
+        """Process a rejection, and return the tokens of the writes that certainly were not stored."""
+        if rejection.incarnation != self._proposals.incarnation:
+            return []  # The writes belong to an earlier process.
+        is_final = rejection.reason in (Reason.OVERLOADED, Reason.FULL)
+        failed = self._proposals.refused(rejection.sequences, rejection.run, for_good=is_final)
+        if rejection.run == self._proposals.run:  # The rest of an older run has been requeued already.
+            if rejection.again:
+                self._proposals.give_again(rejection.again)
+                if is_final:  # Later writes would be rejected too, so spare them the round trip.
+                    failed += self._proposals.refuse(grows if rejection.reason is Reason.FULL else lambda _: True)
+            self._is_paused |= self._proposals.waits or not is_final  # Do not resend at once.
+        return [(pending.token, rejection.reason) for pending in failed]
 
-    def answered(self, answer: ReadAnswer) -> None:
-        """A node answered a read, or does not lead."""
-        self._turned_away |= answer.index is None
-        self._barriers.answered(answer.number, answer.index)
+    def on_read_index(self, response: ReadAnswer) -> None:
+        """Process the response to a read request. It has no index if its sender is not the leader."""
+        self._is_paused |= response.index is None
+        self._barriers.answered(response.number, response.index)
 
     @property
     def has_more(self) -> bool:
-        """Whether ``give`` has a write."""
-        return self._own.waits and not self._turned_away and not self._own.is_held(MAX_ENTRY_BYTES)
+        """Whether ``take_messages`` has a write to send."""
+        return self._proposals.waits and not self._is_paused and not self._proposals.is_held(MAX_ENTRY_BYTES)
 
-    def give(self, send: Callable[[PeerMessage], None]) -> None:
-        """Give the leader, which is another node, what no leader has got."""
-        if self._turned_away:
+    def take_messages(self) -> Iterator[Forward | AskRead]:
+        """Yield the unsent requests for the leader, which must be another node, and mark them as sent."""
+        if self._is_paused:
             return
-        while self._own.waits and not self._own.is_held(MAX_ENTRY_BYTES):
-            taken = self._own.take(MAX_ENTRY_BYTES)
-            if taken:
-                proposals = tuple(own.proposal for own in taken)
-                send(Forward(proposals, self._given_to[0], self._own.run, self._own.letters - 1))
+        while self._proposals.waits and not self._proposals.is_held(MAX_ENTRY_BYTES):
+            batch = self._proposals.take(MAX_ENTRY_BYTES)
+            if batch:
+                proposals = tuple(pending.proposal for pending in batch)
+                yield Forward(proposals, self._target[0], self._proposals.run, self._proposals.letters - 1)
         asked = self._barriers.ask()
         if asked is not None:
             number, barriers = asked
             renewed = dict.fromkeys(each.path for each in barriers if each.path is not None and each.renews)
             seen = dict.fromkeys(each.path for each in barriers if each.path is not None and not each.renews)
-            send(AskRead(number, tuple(renewed), tuple(seen)))
+            yield AskRead(number, tuple(renewed), tuple(seen))
 
 
 class _Run(msgspec.Struct):
-    """The letters of one life of a node since it began anew."""
+    """The leader's record of one follower's current run of batches.
+
+    Attributes:
+        batches: How many batches have arrived.
+        last: The sequence number of the last write that was accepted or finally rejected.
+        reason: The reason for the latest rejection.
+        first_rejected: The first rejected write. It may be resent, so the follower must start a new run from it.
+
+    """
 
     number: int
-    letters: int = 0
-    """How many came."""
+    batches: int = 0
     last: int = 0
-    """The last write that was taken, or refused for good."""
     reason: Reason | None = None
-    """Why a write was refused last."""
-    again: int = 0
-    """The first write that was refused. It may come again: none behind it is taken before its sender begins anew."""
+    first_rejected: int = 0
 
 
-class Letters:
-    """Of all nodes."""
+class ForwardSequencer:
+    """The leader's check that each follower's batches are accepted in order and at most once."""
 
     def __init__(self) -> None:
         self._runs: dict[int, _Run] = {}
 
-    def take(self, forward: Forward, take: Callable[[Proposal], Reason | None]) -> list[Refused]:
-        """Take the writes of a letter, or say which are refused; ``take`` takes one, or says why not."""
+    def accept(self, forward: Forward, admit: Callable[[Proposal], Reason | None]) -> list[Refused]:
+        """Offer an in-order batch's writes to ``admit``, and return the rejections to send back."""
         origin = forward.proposals[0].origin.incarnation
         run = self._runs.get(origin)
         if run is None or forward.run > run.number:
             run = self._runs[origin] = _Run(forward.run)
-        if (forward.run, forward.number) < (run.number, run.letters):
-            return []  # It came twice, or all that it has was given again since.
-        if forward.number > run.letters:
-            return [Refused(Reason.GAP, _sequences(forward), origin, run.number, run.again or run.last + 1)]
-        run.letters += 1
+        if (forward.run, forward.number) < (run.number, run.batches):
+            return []  # A duplicate, or superseded by a newer run.
+        if forward.number > run.batches:
+            return [Refused(Reason.GAP, _sequences(forward), origin, run.number, run.first_rejected or run.last + 1)]
+        run.batches += 1
         run.last = forward.proposals[-1].origin.sequence
-        refused: dict[Reason, list[int]] = {}
+        rejected: dict[Reason, list[int]] = {}
         for proposal in forward.proposals:
-            # Nor does what is behind one that finds no room find any, however small.
-            behind = run.reason is Reason.OVERLOADED or (run.reason is Reason.FULL and grows(proposal.command))
-            reason = run.reason if behind else take(proposal)
+            # A write that follows a rejected one is rejected for the same reason, however small it is.
+            is_blocked = run.reason is Reason.OVERLOADED or (run.reason is Reason.FULL and grows(proposal.command))
+            reason = run.reason if is_blocked else admit(proposal)
             if reason is not None:
                 run.reason = reason
-                refused.setdefault(reason, []).append(proposal.origin.sequence)
-        if refused and not run.again:
-            run.again = min(map(min, refused.values()))
-        return [Refused(reason, tuple(each), origin, run.number, run.again) for reason, each in refused.items()]
+                rejected.setdefault(reason, []).append(proposal.origin.sequence)
+        if rejected and not run.first_rejected:
+            run.first_rejected = min(map(min, rejected.values()))
+        return [Refused(why, tuple(each), origin, run.number, run.first_rejected) for why, each in rejected.items()]
 
 
-def by_no_leader(forward: Forward) -> Refused:
-    """The answer of a node that does not lead, or not in the term that the sender knows."""
+def reject_as_non_leader(forward: Forward) -> Refused:
+    """Return the rejection from a node that is not the leader in the batch's term."""
     sequences = _sequences(forward)
     return Refused(Reason.NOT_LEADER, sequences, forward.proposals[0].origin.incarnation, forward.run, sequences[0])
 

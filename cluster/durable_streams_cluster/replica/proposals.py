@@ -20,8 +20,8 @@ W = TypeVar("W")
 """The caller's token for a write, returned with the write's result."""
 
 
-class Own(msgspec.Struct, Generic[W]):
-    """One of them."""
+class PendingProposal(msgspec.Struct, Generic[W]):
+    """A local write whose outcome is not known yet."""
 
     proposal: Proposal
     token: W
@@ -39,8 +39,8 @@ class Proposals(Generic[W]):
         """``incarnation`` names this life of this node; no other life of any node has it."""
         self.incarnation = incarnation
         self._last = 0
-        self._open: dict[int, Own[W]] = {}
-        self._unsent: deque[Own[W]] = deque()
+        self._open: dict[int, PendingProposal[W]] = {}
+        self._unsent: deque[PendingProposal[W]] = deque()
         self.run, self.letters = 1, 0
         """See ``Forward``: grows whenever some are given again; and how often some were taken since."""
         self._given_bytes = 0
@@ -52,13 +52,13 @@ class Proposals(Generic[W]):
     def add(self, command: Command, token: W, size: int, now_ms: int) -> None:
         """Take one in."""
         self._last += 1
-        own = Own(Proposal(Origin(self.incarnation, self._last), command), token, size, now_ms)
+        own = PendingProposal(Proposal(Origin(self.incarnation, self._last), command), token, size, now_ms)
         self._open[self._last] = own
         self._unsent.append(own)
 
-    def take(self, max_bytes: int) -> list[Own[W]]:
+    def take(self, max_bytes: int) -> list[PendingProposal[W]]:
         """Those that no leader was given: one at least, if there is one, then up to ``max_bytes``."""
-        taken: list[Own[W]] = []
+        taken: list[PendingProposal[W]] = []
         size = 0
         while self._unsent:
             own = self._unsent[0]
@@ -123,22 +123,22 @@ class Proposals(Generic[W]):
         self._given_bytes = sum(own.size for number, own in self._open.items() if number < first)
         self.run, self.letters = self.run + 1, 0
 
-    def applied(self, sequence: int) -> Own[W] | None:
+    def applied(self, sequence: int) -> PendingProposal[W] | None:
         """One is seen in the log; None if nobody waits for it any more."""
         return self._end(sequence) if sequence in self._open else None
 
-    def _end(self, sequence: int) -> Own[W]:
+    def _end(self, sequence: int) -> PendingProposal[W]:
         own = self._open.pop(sequence)
         if not self._unsent or sequence < self._unsent[0].proposal.origin.sequence:
             self._given_bytes -= own.size
         return own
 
-    def settled(self, sessions: Sessions) -> list[Own[W]]:
+    def settled(self, sessions: Sessions) -> list[PendingProposal[W]]:
         """A snapshot took the place of the log: those whose outcome is in no log that this node will see."""
         applied = [number for number in self._open if not sessions.is_new(self.incarnation, number)]
         return [self._end(number) for number in applied]
 
-    def refused(self, sequences: Iterable[int], run: int, *, for_good: bool) -> list[Own[W]]:
+    def refused(self, sequences: Iterable[int], run: int, *, for_good: bool) -> list[PendingProposal[W]]:
         """Record that the leader rejected these proposals in the given run.
 
         Returns:
@@ -151,7 +151,7 @@ class Proposals(Generic[W]):
                 each.given.remove(run)
         return [self._end(each.proposal.origin.sequence) for each in own if for_good and not each.given]
 
-    def refuse(self, of: Callable[[Command], bool]) -> list[Own[W]]:
+    def refuse(self, of: Callable[[Command], bool]) -> list[PendingProposal[W]]:
         """End those of some kind that no leader ever got."""
         ended = [number for number, own in self._open.items() if not own.given and of(own.proposal.command)]
         return [self._end(number) for number in ended]

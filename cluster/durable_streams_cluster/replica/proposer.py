@@ -1,15 +1,7 @@
-"""Group commit that waits for the writers who were just answered, as long as that pays. Pure.
-
-Writers who send their next append when the last one is answered fall into two parts, of which each waits while the
-entry of the other is replicated: an append takes two rounds, and each round is paid for by half of them. If the leader
-waits a moment for those it has answered, all share one. This is PostgreSQL's ``commit_delay`` with nothing to be set: a
-wait ends as soon as so many are back, one writer alone never waits, and where they do not come it is seldom tried.
-
-What a leader does with writes, its own and those that others forward: takes them or not, stamps and appends them.
-"""
+"""The leader's write path: admit, batch, timestamp and append local and forwarded writes."""
 
 from collections import deque
-from collections.abc import Callable
+from functools import partial
 from typing import Generic
 
 from durable_streams_cluster.common.ids import Index, Term
@@ -17,227 +9,241 @@ from durable_streams_cluster.common.limits import KIB, MAX_ENTRY_BYTES, MAX_INFL
 from durable_streams_cluster.raft import EntryKind, RaftCore, Role
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
 from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL, Levels
-from durable_streams_cluster.replica.forwarding import Letters, by_no_leader
+from durable_streams_cluster.replica.forwarding import ForwardSequencer, reject_as_non_leader
 from durable_streams_cluster.replica.messages import Forward, Reason, Refused
+from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare
 from durable_streams_cluster.replica.proposals import Proposals, W, size_of
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.raft_log import RaftLogStore
-from durable_streams_cluster.streams.commands import Append, Command
+from durable_streams_cluster.streams.commands import Append
 
-MOST_WRITES, MOST_BYTES = 64, 64 * KIB
-"""More take so long by themselves that it is better to take in one part while the other is replicated."""
-ROUNDS, LONGEST_MS = 2, 10
-"""A wait lasts at most so many times as long as the last entry took to be committed, and at most so long."""
-LONGEST_PAUSE = 255
-"""Rounds without a wait, after many in vain."""
+HOLD_MS = 20
+"""The longest that writes wait for the entry in flight; several times the commit latency of a nearby quorum."""
+MAX_LINGER_WRITES, MAX_LINGER_BYTES = 64, 64 * KIB
+"""Larger batches take so long to process that it is better to receive one half while the other is replicated."""
+LINGER_ROUNDS, MAX_LINGER_MS = 2, 10
+"""A linger lasts at most this multiple of the last entry's commit latency, and at most this long."""
+MAX_BACKOFF_ROUNDS = 255
+"""The most rounds without lingering after repeated misses."""
+_NO_ORIGIN = Origin()
 
 
-class Gathering:
-    """Of one leader. Times are of its steady clock; ``waiting`` counts the writes that are in no entry."""
+class Linger:
+    """Adaptive group commit: wait briefly for the writers that were just answered, as long as that pays off.
+
+    Writers that send an append as soon as the previous one is answered split into two cohorts, each waiting while the
+    other's entry is replicated. An append then takes two rounds, and each round serves half of the writers. If the
+    leader waits for the cohort that it just answered, all share one round. This is PostgreSQL's ``commit_delay``
+    without a setting: the wait ends when the expected writes have arrived, a single writer never waits, and misses
+    cause exponential backoff.
+
+    Times are from the monotonic clock. ``waiting`` is the number of writes that are not in an entry yet.
+
+    Attributes:
+        expected: The number of writes to wait for; 0 if not lingering.
+
+    """
 
     def __init__(self) -> None:
-        self._writes = self._bytes = self._since_ms = 0
-        """Of the entries under way."""
         self.expected = 0
-        """So many writes are waited for; 0: none are."""
+        self._writes = self._bytes = self._since_ms = 0
+        """Totals of the entries in flight, and when the newest was appended."""
         self._until_ms = 0
-        self._pause = self._next_pause = 0
-        """Rounds without a wait: from now on, and after the next one that is in vain."""
+        self._backoff = self._next_backoff = 0
+        """Rounds without lingering: from now on, and after the next miss."""
 
-    def appended(self, writes: int, size: int, now_ms: int) -> None:
-        """An entry of so many writes and bytes is under way."""
+    def on_appended(self, writes: int, size: int, now_ms: int) -> None:
+        """Record an entry that is now in flight."""
         self._writes += writes
         self._bytes += size
         self._since_ms = now_ms
 
-    def committed(self, waiting: int, now_ms: int) -> None:
-        """No entry is under way; whoever had a write in one is answered now."""
+    def on_committed(self, waiting: int, now_ms: int) -> None:
+        """Decide whether to linger, now that no entry is in flight and its writers are being answered."""
         writes, size, self._writes, self._bytes = self._writes, self._bytes, 0, 0
-        if not (writes and 1 < writes + waiting <= MOST_WRITES and size <= MOST_BYTES):
+        if not (writes and 1 < writes + waiting <= MAX_LINGER_WRITES and size <= MAX_LINGER_BYTES):
             return
         if now_ms == self._since_ms:
-            return  # The shortest wait that a timer can end is longer than the round that it would spare.
-        if self._pause:
-            self._pause -= 1
+            return  # The shortest possible timer is longer than the round that lingering would save.
+        if self._backoff:
+            self._backoff -= 1
         else:
             round_ms = now_ms - self._since_ms + 1  # Rounded up.
-            self.expected, self._until_ms = writes + waiting, now_ms + min(ROUNDS * round_ms, LONGEST_MS)
+            self.expected, self._until_ms = writes + waiting, now_ms + min(LINGER_ROUNDS * round_ms, MAX_LINGER_MS)
 
-    def left_ms(self, waiting: int, now_ms: int) -> int:
-        """For how long more writes are waited for; 0: not at all."""
+    def remaining_ms(self, waiting: int, now_ms: int) -> int:
+        """Return how much longer to wait for more writes."""
         return max(0, self._until_ms - now_ms) if waiting < self.expected else 0
 
     def end(self, waiting: int) -> None:
-        """Nobody is waited for any more.
+        """Stop lingering and adjust the backoff.
 
-        One wait in vain weighs as much as five that were not: writes that come by their own clock are often enough as
-        many as were expected, and gain nothing by it.
+        One miss weighs as much as five hits. Writers that send on their own schedule often reach the expected count by
+        chance, and gain nothing from the wait.
         """
         if waiting < self.expected:
-            self._pause, self._next_pause = self._next_pause, min(2 * self._next_pause + 4, LONGEST_PAUSE)
+            self._backoff, self._next_backoff = self._next_backoff, min(2 * self._next_backoff + 4, MAX_BACKOFF_ROUNDS)
         elif self.expected:
-            self._next_pause = self._next_pause * 7 // 8
+            self._next_backoff = self._next_backoff * 7 // 8
         self.expected = 0
 
 
-NOBODY = Origin()
-HOLD_MS = 20
-"""Writes wait so long, at most, for the entries under way: several times as long as a majority nearby takes."""
+class Proposer(Generic[W]):
+    """Builder of the leader's log entries. It is idle on a follower.
 
+    Attributes:
+        leader_since_ms: The cluster time at which this node last became the leader.
 
-class Lead(Generic[W]):
-    """Of one group; it does nothing while the node follows."""
+    """
 
-    def __init__(self, core: RaftCore, log: RaftLogStore, time: ClusterTime, levels: Levels, own: Proposals[W]) -> None:
-        """``own`` are the writes that came in at this node."""
-        self._own = own
+    def __init__(
+        self, *, core: RaftCore, log: RaftLogStore, time: ClusterTime, levels: Levels, proposals: Proposals[W]
+    ) -> None:
+        self.leader_since_ms = 0
+        self._local = proposals
         self._core = core
         self._log = log
         self._time = time
         self._levels = levels
-        self.since_ms = 0
-        """Cluster time at which this node began to lead."""
-        self.refuses: Callable[[Command, int], Reason | None] = lambda command, size: None
-        """Whether a command of another node is not taken now, for want of room or because the store is behind."""
-        self.prepare: Callable[[Command], tuple[Command, ...]] = lambda command: (command,)
-        """What goes into the log for a command: before it the end of a stream whose time is up."""
         self._term: Term | None = None
-        self._foreign: deque[tuple[Proposal, int]] = deque()
-        """Of other nodes, to be proposed in the next turn; with their size."""
-        self._letters = Letters()
-        self._gathering = Gathering()
+        self._forwarded: deque[tuple[Proposal, int]] = deque()
+        """Accepted writes from followers that are not in an entry yet, with their sizes."""
+        self._sequencer = ForwardSequencer()
+        self._linger = Linger()
         self._unapplied: deque[tuple[Index, int]] = deque()
-        """Entries proposed here and not applied, and their bytes."""
+        """Index and size of each entry that this leader appended and has not applied."""
         self._unapplied_bytes = 0
         self._appended_ms = 0
-        """When the newest entry with commands was appended here (steady)."""
-        self._left = False
-        """Writes that came in here were left, as so much waits to be applied."""
+        """The monotonic time of the last append of commands."""
+        self._is_throttled = False
+        """The last ``append`` left local writes queued because too much was unapplied."""
 
-    def take(self, forward: Forward) -> list[Refused]:
-        """Another node forwards these: which are not taken, and why.
+    def accept(self, forward: Forward, policy: AdmissionPolicy) -> list[Refused]:
+        """Queue a follower's writes, and return the rejections to send back.
 
-        While this node hands over, they wait: were they refused, and the hand-over given up, what was sent behind them
-        meanwhile would overtake them.
+        Writes are also queued during a leadership transfer. If they were rejected and the transfer then failed, writes
+        sent after them would overtake them.
         """
         if self._core.role is not Role.LEADER or forward.term != self._core.term:
-            return [by_no_leader(forward)]
-        return self._letters.take(forward, self._take)
+            return [reject_as_non_leader(forward)]
+        return self._sequencer.accept(forward, partial(self._admit, policy))
 
-    def _take(self, proposal: Proposal) -> Reason | None:
+    def _admit(self, policy: AdmissionPolicy, proposal: Proposal) -> Reason | None:
         size = size_of(proposal.command)
         if self._unapplied_bytes and self._unapplied_bytes + size > MAX_INFLIGHT_BYTES:
             return Reason.OVERLOADED
-        reason = self.refuses(proposal.command, size)
+        reason = policy.check_forwarded(proposal.command, size)
         if reason is None:
-            self._foreign.append((proposal, size))
+            self._forwarded.append((proposal, size))
             self._unapplied_bytes += size
         return reason
 
-    def begin(self, now: Now) -> None:
-        """Before anything else of the term: restart the clock, and append an entry that commits all before it.
+    def begin_step(self, now: Now, *, record_time: bool) -> None:
+        """Start a leader's step, before any other proposal. ``record_time`` appends an entry with only the time."""
+        if self._term != self._core.term:
+            self._begin_term(now)
+        self._core.know_time(self._time.at(now))
+        if record_time:
+            self._core.propose(EntryKind.NOOP, b"", self._time.at(now), now.wall_ms)
 
-        The clock begins above the newest stamp in the log, applied or not, and above what the last leader's heartbeats
-        told: it never goes back, and what this leader stamped is told from what others did.
+    def _begin_term(self, now: Now) -> None:
+        """Restart the cluster clock, and append the no-op that commits the entries of earlier terms.
+
+        The clock starts above the newest timestamp in the log, applied or not, and no lower than the previous leader's
+        heartbeats. It therefore never goes back, and this leader's timestamps are distinguishable from earlier ones.
         """
-        if self._term == self._core.term:
-            return
         last = self._log.entry(self._log.last) if self._log.last else None
         newest = max(self._time.at(now), self._core.cluster_ms, last.cluster_ms + 1 if last is not None else 0)
         self._time.begin_at(newest, now)
-        self._term, self.since_ms = self._core.term, newest
-        # Behind a snapshot nothing may be there, nor in the log of a later life: its entries were of some level.
+        self._term, self.leader_since_ms = self._core.term, newest
+        # The stored log can be empty after a snapshot. The cluster is not new then, so the level must not jump.
         unknown = MIN_FEATURE_LEVEL if self._core.log.last else None
         self._levels.begin(last.feature_level if last is not None else unknown)
-        self.look(newest)
+        self.update_feature_level(newest)
         self._core.propose(EntryKind.NOOP, b"", newest, now.wall_ms)
 
-    def look(self, cluster_ms: int) -> None:
-        """See whether entries can be written with another level (``levels``); now and then."""
+    def update_feature_level(self, cluster_ms: int) -> None:
+        """Raise the level of new entries once all members support it. Call this periodically."""
         if self._core.role is Role.LEADER:
             others = [node for node in self._core.membership.nodes if node != self._core.node]
             self._levels.look(others, cluster_ms)
             self._core.level = self._levels.used
 
-    def stamp(self, now: Now) -> None:
-        """Append an entry that only keeps the time."""
-        self._core.propose(EntryKind.NOOP, b"", self._time.at(now), now.wall_ms)
-
     @property
-    def holds(self) -> bool:
-        """Whether this node leads, and what comes in now shares an entry with what comes later.
+    def is_batching(self) -> bool:
+        """Whether this node is the leader and would hold a new write to share an entry with later ones.
 
-        An entry costs its leader and each follower as much time as twenty small appends (measured). So one is under way
-        at a time, and the next may wait for the writers that it answers (``gathering``).
+        An entry costs the leader and each follower as much time as 20 small appends (measured). Only one is therefore
+        in flight at a time, and the next may linger.
         """
-        return (self._waiting < self._gathering.expected or self._core.has_uncommitted) and self._core.may_propose
+        return (self._waiting < self._linger.expected or self._core.has_uncommitted) and self._core.may_propose
 
     @property
     def _waiting(self) -> int:
-        return self._own.waiting + len(self._foreign)
+        return self._local.waiting + len(self._forwarded)
 
-    def held_ms(self, now: Now, *, syncing: bool) -> int | None:
-        """What ``append`` would return; None: it would do something."""
-        if self._gathering.expected:
-            return self._gathering.left_ms(self._waiting, now.steady_ms) or None
+    def delay_ms(self, now: Now, *, syncing: bool) -> int | None:
+        """Return what ``append`` would return if it only waited, or None if it would act."""
+        if self._linger.expected:
+            return self._linger.remaining_ms(self._waiting, now.steady_ms) or None
         if not self._waiting:
             return 0
-        held_ms = max(0, self._appended_ms + HOLD_MS - now.steady_ms)
-        return held_ms if self._core.has_uncommitted and (held_ms or syncing) else None
+        delay_ms = max(0, self._appended_ms + HOLD_MS - now.steady_ms)
+        return delay_ms if self._core.has_uncommitted and (delay_ms or syncing) else None
 
-    def append(self, now: Now, *, syncing: bool) -> int:
-        """Append all that waits, what came in here and what others forwarded; or hold it.
+    def append(self, now: Now, prepare: Prepare, *, syncing: bool) -> int:
+        """Append the queued local and forwarded writes, or hold them for a larger batch.
 
-        Nothing that came in here is appended while so much waits to be applied: where no majority answers, clients are
-        told after a while that nothing was stored, and others come in their place.
+        Local writes stay queued while too much is unapplied. Without a quorum they then time out as certainly not
+        stored, and make way for others.
 
-        Rounds overlap where a majority is far away: the newest entry is waited for no longer than ``HOLD_MS``. But
-        while this disk is busy with it (``syncing``), another could only wait for the disk, too.
+        With a distant quorum, rounds overlap: writes wait at most ``HOLD_MS`` for the entry in flight. While the local
+        disk is still ``syncing`` that entry, they keep waiting, since another entry could only queue for the disk.
 
         Returns:
-            For how many milliseconds it may still be held; 0 when nothing is waited for, or the end of the sync.
+            How many more milliseconds the writes may be held; 0 if none are held or they wait for the sync.
 
         """
-        own, self._left = self._own, False
+        local, self._is_throttled = self._local, False
         if not self._core.has_uncommitted:
-            self._gathering.committed(self._waiting, now.steady_ms)
-        held_ms = self.held_ms(now, syncing=syncing)
-        if held_ms is not None:
-            return held_ms
-        self._gathering.end(self._waiting)
+            self._linger.on_committed(self._waiting, now.steady_ms)
+        delay_ms = self.delay_ms(now, syncing=syncing)
+        if delay_ms is not None:
+            return delay_ms
+        self._linger.end(self._waiting)
         self._appended_ms = now.steady_ms
-        while own.waits and not self._is_full:
-            self._append([each.proposal for each in own.take(MAX_ENTRY_BYTES)], now)
-        self._left = own.waits
-        while self._foreign:
-            taken: list[Proposal] = []
-            size = 0
-            while self._foreign and (not taken or size + self._foreign[0][1] <= MAX_ENTRY_BYTES):
-                proposal, needs = self._foreign.popleft()
-                taken.append(proposal)
-                size += needs
-                self._unapplied_bytes -= needs  # counted by entry from here on
-            self._append(taken, now)
+        while local.waits and not self._is_full:
+            self._append_entry([each.proposal for each in local.take(MAX_ENTRY_BYTES)], now, prepare)
+        self._is_throttled = local.waits
+        while self._forwarded:
+            batch: list[Proposal] = []
+            batch_bytes = 0
+            while self._forwarded and (not batch or batch_bytes + self._forwarded[0][1] <= MAX_ENTRY_BYTES):
+                proposal, size = self._forwarded.popleft()
+                batch.append(proposal)
+                batch_bytes += size
+                self._unapplied_bytes -= size  # Counted per entry from here on.
+            self._append_entry(batch, now, prepare)
         return 0
 
-    def _append(self, proposals: list[Proposal], now: Now) -> None:
+    def _append_entry(self, proposals: list[Proposal], now: Now, prepare: Prepare) -> None:
         if not proposals:
             return
         prepared: list[Proposal] = []
-        looked_at: set[str] = set()
+        prepared_paths: set[str] = set()
         for each in proposals:
             if type(each.command) is Append:
-                if each.command.path in looked_at:
-                    prepared.append(each)  # What ends before it would be the same again, and is there already.
+                if each.command.path in prepared_paths:
+                    prepared.append(each)  # Any expiry of this stream is already in the entry.
                     continue
-                looked_at.add(each.command.path)
-            *before, command = self.prepare(each.command)
-            prepared += [Proposal(NOBODY, ending) for ending in before]
+                prepared_paths.add(each.command.path)
+            *expiries, command = prepare(each.command)
+            prepared += [Proposal(_NO_ORIGIN, expiry) for expiry in expiries]
             prepared.append(each if command is each.command else Proposal(each.origin, command))
         data = encode_proposals(prepared)
-        made = self._core.propose(EntryKind.COMMANDS, data, self._time.at(now), now.wall_ms)
-        self._gathering.appended(len(proposals), len(data), now.steady_ms)
-        self._unapplied.append((made.index, len(data)))
+        entry = self._core.propose(EntryKind.COMMANDS, data, self._time.at(now), now.wall_ms)
+        self._linger.on_appended(len(proposals), len(data), now.steady_ms)
+        self._unapplied.append((entry.index, len(data)))
         self._unapplied_bytes += len(data)
 
     @property
@@ -246,18 +252,18 @@ class Lead(Generic[W]):
 
     @property
     def has_more(self) -> bool:
-        """Whether ``append`` left something that has room now."""
-        return self._left and self._core.may_propose and not self._is_full
+        """Whether writes that ``append`` left queued can be appended now."""
+        return self._is_throttled and self._core.may_propose and not self._is_full
 
-    def applied(self, index: Index) -> None:
-        """Everything up to ``index`` is applied: what it held is free."""
+    def on_applied(self, index: Index) -> None:
+        """Release the byte budget of all entries up to ``index``."""
         while self._unapplied and self._unapplied[0][0] <= index:
             self._unapplied_bytes -= self._unapplied.popleft()[1]
 
-    def drop(self) -> None:
-        """Not leading any more: whoever sent what waits gives it to the next leader."""
-        self._foreign.clear()
-        self._gathering = Gathering()
+    def reset(self) -> None:
+        """Drop the leader's state after stepping down. Followers resend their writes to the next leader."""
+        self._forwarded.clear()
+        self._linger = Linger()
         self._unapplied.clear()
         self._unapplied_bytes = 0
-        self._left = False
+        self._is_throttled = False

@@ -1,23 +1,79 @@
-"""One node's groups as one machine. No await, no clock, no disk: ``turn`` takes the time and returns ``Effects``."""
+"""The local replica: Raft core, log and stream state machine on one store, combined into one sans-I/O machine."""
 
 from collections.abc import Callable
 from typing import Generic
 
-from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.raft import AppendReply, Settings
-from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.replica.effects import Abandoned, Effects
-from durable_streams_cluster.replica.group import Group
+from durable_streams_cluster.common.ids import Index, NodeId, Term
+from durable_streams_cluster.raft import (
+    AppendEntries,
+    AppendReply,
+    Begun,
+    Entry,
+    EntryId,
+    EntryKind,
+    InstallSnapshot,
+    MembershipChanged,
+    Outgoing,
+    RaftCore,
+    ReadContext,
+    Ready,
+    ReplicaId,
+    Role,
+    Settings,
+    SnapshotMeta,
+    SteppedDown,
+)
+from durable_streams_cluster.raft.membership import decode
+from durable_streams_cluster.replica.apply import Applier
+from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
+from durable_streams_cluster.replica.conf_change import Members, MembershipApplied
+from durable_streams_cluster.replica.consistency_check import ConsistencyChecker
+from durable_streams_cluster.replica.durability_gate import DurabilityGate
+from durable_streams_cluster.replica.effects import Abandoned, Asked, Effects
+from durable_streams_cluster.replica.feature_level import LevelApplied, Levels
+from durable_streams_cluster.replica.follower_admission import FollowerAdmission
+from durable_streams_cluster.replica.forwarding import ProposalForwarder
 from durable_streams_cluster.replica.identity import ReplicaIdentity
-from durable_streams_cluster.replica.messages import PROMISES, PeerMessage
-from durable_streams_cluster.replica.proposals import W
-from durable_streams_cluster.replica.read_barrier import Barrier, R
+from durable_streams_cluster.replica.log_compaction import KeptLog
+from durable_streams_cluster.replica.messages import (
+    PROMISES,
+    Addressed,
+    AskRead,
+    ChunkTaken,
+    Forward,
+    PeerMessage,
+    ReadAnswer,
+    Refused,
+    SnapshotChunk,
+    StateHash,
+)
+from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare
+from durable_streams_cluster.replica.proposals import Proposals, W, size_of
+from durable_streams_cluster.replica.proposer import Proposer
+from durable_streams_cluster.replica.read_barrier import Barrier, Barriers, R
+from durable_streams_cluster.replica.snapshot_transfer import SnapshotTransfer
+from durable_streams_cluster.replica.snapshots import Arrived, SnapshotInstalled
 from durable_streams_cluster.storage.kv import KvView, WriteBatch
+from durable_streams_cluster.storage.raft_log import RaftLogStore
+from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams.commands import Command
+
+_NEVER_LED_TICKS = 1_000_000
+"""The initial ``leaderless_ticks`` of a node that has peers."""
 
 
 class Replica(Generic[W, R]):
-    """The groups of this node; today one."""
+    """One member of the Raft group. The package docstring describes how to drive it.
+
+    ``W`` and ``R`` are the types of the caller's tokens for writes and reads.
+
+    Attributes:
+        store: The stream state. Readers use ``store.committed``.
+        startup_state: The term and log position at which this run started (``raft.rollback_detection``).
+        members: Accepts configuration changes; their results appear in ``Effects.changes``.
+        leaderless_ticks: Ticks since a leader was last known.
+
+    """
 
     def __init__(
         self,
@@ -28,99 +84,359 @@ class Replica(Generic[W, R]):
         random: Callable[[int], int],
         settings: Settings | None = None,
     ) -> None:
-        self.group = Group[W, R](identity, kv, now, random=random, settings=settings)
+        self.identity = identity
+        self.store = StreamStore(kv)
+        self.log = RaftLogStore(kv)
+        applied = self.store.applied
+        self.core = RaftCore(
+            ReplicaId(identity.node, identity.instance_id),
+            self.store.membership() or identity.initial_membership,
+            self.log.hard_state(),
+            self.log,
+            EntryId(Term(applied.term), Index(applied.index)),
+            random=random,
+            settings=settings,
+        )
+        self.startup_state = Begun(identity.run_id, self.core.term, self.core.log.newest)
+        self.time = ClusterTime(applied.cluster_ms, now)
+        self.levels = Levels(identity.max_feature_level, applied.level)
+        self.members = Members(self.core)
+        self.leaderless_ticks = 0 if self.is_sole_voter else _NEVER_LED_TICKS
+        self._proposals = Proposals[W](identity.run_id)
+        self._barriers = Barriers[R](identity.run_id)
+        self.proposer = Proposer(
+            core=self.core, log=self.log, time=self.time, levels=self.levels, proposals=self._proposals
+        )
+        self._forwarder = ProposalForwarder(self._proposals, self._barriers)
+        self._follower_admission = FollowerAdmission()
+        self._applier = Applier(self.store, self._proposals, self.levels)
+        self._consistency = ConsistencyChecker(self.core, identity.version)
+        self._snapshots = SnapshotTransfer(kv=kv, view=self.store.committed, core=self.core, levels=self.levels)
+        self._retention = KeptLog(self.log.sizes())
+        self._gate = DurabilityGate()
+        self._must_record_time = False
+        self._inbox: list[tuple[NodeId, PeerMessage]] = []
+        self._visible = Index(applied.index)
+        """The newest entry whose effects readers can see."""
+        self._deferred: tuple[Entry, ...] = ()
+        """Entries committed in the step that installed a snapshot. They are applied once that batch is written."""
+        self._configure_hashing()
+
+    # State
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node is the leader."""
+        return self.core.role is Role.LEADER
+
+    @property
+    def is_active_leader(self) -> bool:
+        """Whether this node is the leader and readers can see everything committed in earlier terms."""
+        return self.core.is_up_to_date_at(self._visible)
+
+    @property
+    def is_sole_voter(self) -> bool:
+        """Whether this node is the only voter."""
+        return self.core.alone
+
+    @property
+    def is_sole_member(self) -> bool:
+        """Whether this node is the only voter and there are no learners."""
+        return self.is_sole_voter and len(self.core.membership.nodes) == 1
+
+    @property
+    def pending(self) -> int:
+        """The number of unresolved local writes and reads."""
+        return len(self._proposals) + len(self._barriers)
+
+    @property
+    def has_unsent_writes(self) -> bool:
+        """Whether some local writes have been neither appended nor forwarded."""
+        return self._proposals.waits
+
+    @property
+    def queued_messages(self) -> int:
+        """The number of peer messages that wait for the next step."""
+        return len(self._inbox)
+
+    # Input
 
     def tick(self) -> None:
-        """Time passed: elections, heartbeats."""
-        self.group.tick()
+        """Advance the timers for elections, heartbeats and retransmission by one tick."""
+        self.leaderless_ticks = self.leaderless_ticks + 1 if self.core.leader is None else 0
+        self._forwarder.tick(is_leader=self.is_leader, applied=self._visible, leader_last=self.core.leader_has)
+        self._snapshots.tick()
+        self.core.tick()
+        self.members.tick()
+        self.proposer.update_feature_level(self.core.cluster_ms)
 
-    def believed(self, sender: NodeId, incarnation: int, messages: list[PeerMessage]) -> list[PeerMessage]:
+    def filter_stale_instance(self, sender: NodeId, instance_id: int, messages: list[PeerMessage]) -> list[PeerMessage]:
         """Drop the messages that a stale instance of a member must not be trusted with.
 
         A node that has a member's name but another data directory has lost what the member promised, so its votes and
         acknowledgements do not count. Its other messages do: it may have replaced the member and become the leader in
         a configuration that this node has not received yet.
         """
-        known = self.group.core.membership.member(sender)
-        if known is None or known.incarnation in (0, incarnation):
+        known = self.core.membership.member(sender)
+        if known is None or known.incarnation in (0, instance_id):
             return messages
         return [message for message in messages if not isinstance(message, PROMISES)]
 
     def deliver(self, sender: NodeId, messages: list[PeerMessage]) -> None:
-        """Messages came from another node."""
-        group = self.group
+        """Queue a peer's messages for the next step."""
         for message in messages:
-            if type(message) is AppendReply and group.leads and not group.waiting_messages:
-                group.core.step(sender, message)  # Of each second one nothing follows: see ``rests``.
+            if type(message) is AppendReply and self.is_leader and not self._inbox:
+                self.core.step(sender, message)  # Every second reply commits nothing and needs no step.
             else:
-                group.deliver(sender, message)
+                self._inbox.append((sender, message))
 
     def lost(self, peer: NodeId) -> bool:
-        """What was sent to ``peer`` may be lost; whether it was being handed over to."""
-        return self.group.lost(peer)
-
-    def read(self, barrier: Barrier[R]) -> None:
-        """Queue a read; ``written`` gives its token back when it may look."""
-        self.group.read(barrier)
-
-    def answer_read(self, sender: NodeId, number: int) -> None:
-        """What an ``Effects.asked`` asked for is done."""
-        self.group.answer_read(sender, number)
+        """Report that messages to ``peer`` may have been lost. Return whether it was the leadership transferee."""
+        was_transferee = self.core.status().transferee == peer
+        self.core.unreachable(peer)
+        self._snapshots.sender.lost(peer)
+        self._forwarder.lost(peer)
+        return was_transferee
 
     def propose(self, command: Command, token: W, steady_ms: int) -> None:
-        """Queue a command; ``token`` comes back with its outcome."""
-        self.group.propose(command, token, steady_ms)
+        """Queue a command. ``token`` comes back in ``Effects.completions``, ``refusals`` or ``unknown``."""
+        self._proposals.add(command, token, size_of(command), steady_ms)
 
-    def stamp(self, now: Now, *, counts: bool = False) -> bool:
-        """Ask for an entry that only keeps the time; False when neither ``counts`` nor a stream counts on it."""
-        return self.group.stamp(now, counts=counts)
+    def read(self, barrier: Barrier[R]) -> None:
+        """Queue a read barrier. ``written`` returns its token when the read may proceed."""
+        self._barriers.add(barrier)
 
-    def give_up(self, before_ms: int) -> Abandoned[W, R]:
-        """Forget who has waited too long: ``(withdrawn, unknown)``, see ``Group.give_up``."""
-        return self.group.give_up(before_ms)
+    def answer_read(self, sender: NodeId, number: int) -> None:
+        """Start the ReadIndex round for a follower's request from ``Effects.asked``."""
+        self.core.read_index(ReadContext(sender, number))
 
-    def durable(self, ticket: int) -> None:
-        """Everything handed over up to ``ticket`` is durable."""
-        self.group.durable(ticket)
+    def transfer_to(self, node: NodeId) -> bool:
+        """Start a leadership transfer. Return False unless this node is the leader and ``node`` is another voter."""
+        is_valid = self.is_leader and node != self.identity.node and node in self.core.membership.voters
+        if is_valid:
+            self.core.transfer_to(node)
+        return is_valid
 
-    @property
-    def holds(self) -> bool:
-        """Whether a turn would leave what is proposed now to a later one: see ``Lead.holds``."""
-        return self.group.lead.holds
+    def record_time(self, now: Now, *, required: bool) -> bool:
+        """Request an entry that only records cluster time, and return whether the next step will append one.
 
-    def turn(self, now: Now, *, syncing: bool = False) -> Effects[W]:
-        """Do everything that follows from what was noted since the last turn; ``syncing``: a sync is under way."""
-        effects: Effects[W] = Effects(WriteBatch())
-        self.group.core.clocks.show(now.steady_ms, now.wall_ms)
-        self.group.turn(effects, now, syncing=syncing)
-        return effects
-
-    def rests(self, now: Now, *, syncing: bool) -> int | None:
-        """Whether a turn would do nothing but what ``urgent`` does: that costs much less.
-
-        Two of three turns of a leader are such, after its own sync and after an answer that commits nothing; and of two
-        turns of a follower the one after its sync.
-
-        Returns:
-            For how many milliseconds that is so; 0: until something happens; None: there is something to do.
-
+        The entry is needed only if time has advanced, and either ``required`` is set or a stream has a TTL.
         """
-        group = self.group
-        if group.waiting_messages or group.core.has_news:
-            return None
-        if group.core.may_propose:
-            if group.members.has_more:
-                return None
-            return group.lead.held_ms(now, syncing=syncing)
-        return None if group.waits else 0
+        if self.is_active_leader and self.time.at(now) > self.store.applied.cluster_ms:
+            self._must_record_time = required or self.store.committed.has_windows()
+        return self._must_record_time
 
-    def urgent(self) -> Effects[W]:
-        """In place of a turn, also while the store takes no write: only what must not wait; nothing is written."""
-        effects: Effects[W] = Effects(WriteBatch())
-        effects.outbox, self.group.released = self.group.released, []
-        self.group.urgent(effects)
-        return effects
+    def give_up(self, before_ms: int, *, sent: bool = True) -> Abandoned[W, R]:
+        """Stop tracking requests that have waited since before ``before_ms`` on the monotonic clock.
+
+        With ``sent=False``, keep the writes that a leader may have received.
+        """
+        withdrawn, unknown = self._proposals.give_up(before_ms, given=sent)
+        return Abandoned(withdrawn=withdrawn, unknown=unknown, reads=self._barriers.give_up(before_ms))
 
     def written(self) -> list[R]:
-        """The turn's batch is in the store: readers may see it. Tokens of the reads that may look now."""
-        return self.group.written()
+        """Report that the step's batch is in the store. Return the tokens of the reads that may now proceed."""
+        self.store.commit()
+        self._visible = Index(self.store.committed.applied.index)
+        return self._barriers.visible(self._visible)
+
+    def durable(self, ready_number: int) -> None:
+        """Report that the batches of all Readys up to ``ready_number`` are durable."""
+        self._gate.release(ready_number)
+        self.core.persisted(ready_number)
+
+    def close(self) -> None:
+        """Release the store's iterators."""
+        self._snapshots.sender.drop()
+
+    # Steps
+
+    def step(self, now: Now, *, admission: AdmissionPolicy, prepare: Prepare, syncing: bool = False) -> Effects[W]:
+        """Process all queued input, append or forward writes, and apply committed entries.
+
+        Args:
+            now: The current time.
+            admission: Decides which of the peers' writes this node accepts.
+            prepare: Expands each command that this node appends as the leader.
+            syncing: Whether a sync is in flight.
+
+        """
+        effects: Effects[W] = Effects(WriteBatch())
+        self.core.clocks.show(now.steady_ms, now.wall_ms)
+        deferred, self._deferred = self._deferred, ()
+        self._apply(effects, deferred)
+        snapshot = None if deferred else self._snapshots.take_complete()
+        if snapshot is not None:
+            meta = SnapshotMeta(snapshot.last, snapshot.membership or self.identity.initial_membership)
+            self.core.step(snapshot.sender, InstallSnapshot(snapshot.term, meta))
+        self.core.know_room(self._follower_admission.begin_step(self.core.term, admission))
+        for sender, message in self._inbox:
+            self._receive(effects, sender, message, admission)
+        self._inbox.clear()
+        if self.core.role is not Role.LEADER:
+            self.time.hear(self.core.cluster_ms, now)
+        self._snapshots.receiver.comes_to(self.core.term)
+        self._forwarder.set_leader(self.core.term, self.core.leader)
+        if self.core.may_propose:
+            self._lead(effects, now, prepare, syncing=syncing)
+        elif (leader := self.core.leader) is not None and self.core.role is not Role.LEADER:
+            effects.outbox += [Addressed(leader, message) for message in self._forwarder.take_messages()]
+        ready = self.core.ready()
+        if snapshot is not None:
+            self._install(effects, ready, snapshot, now)
+        if ready is not None:
+            self._handle_ready(effects, ready, can_apply=not deferred)
+        self._consistency.check(self._applier.hashes, effects)
+        effects.changes, self.members.answered = self.members.answered, []
+        effects.outbox += self._gate.take_released()
+        self._snapshots.advance(effects)
+        can_send = (
+            self.proposer.has_more if self.is_leader else self.core.leader is not None and self._forwarder.has_more
+        )
+        has_more = self.core.has_more or self.members.has_more or self._snapshots.has_more
+        effects.more = has_more or can_send or bool(self._deferred)
+        return effects
+
+    def idle_ms(self, now: Now, *, syncing: bool) -> int | None:
+        """Return for how long a step would do no more than the much cheaper ``urgent``.
+
+        This applies to two of a leader's three steps per entry (after its own sync, and after a reply that commits
+        nothing), and to one of a follower's two (after its sync).
+
+        Returns:
+            Milliseconds; 0 for "until the next input"; None if a step is needed now.
+
+        """
+        if self._inbox or self.core.has_news:
+            return None
+        if self.core.may_propose:
+            return None if self.members.has_more else self.proposer.delay_ms(now, syncing=syncing)
+        return None if self._proposals.waits else 0
+
+    def urgent(self) -> Effects[W]:
+        """Return only the messages that must not wait, such as heartbeats. The batch is always empty."""
+        return Effects(WriteBatch(), outbox=self._gate.take_released() + _addressed(self.core.take_urgent()))
+
+    def _receive(self, effects: Effects[W], sender: NodeId, message: PeerMessage, admission: AdmissionPolicy) -> None:
+        match message:
+            case Forward():
+                effects.outbox += [Addressed(sender, each) for each in self.proposer.accept(message, admission)]
+            case Refused():
+                effects.refusals += self._forwarder.on_rejection(message)
+            case AskRead(number, renewed, seen):
+                if not self.is_leader:
+                    effects.outbox.append(Addressed(sender, ReadAnswer(number, None)))
+                elif renewed or seen:
+                    effects.asked.append(Asked(sender, number, renewed, seen))
+                else:
+                    self.answer_read(sender, number)
+            case ReadAnswer():
+                self._forwarder.on_read_index(message)
+            case SnapshotChunk():
+                # The sender gives up on a chunk that finds no space, and starts again later.
+                if self._snapshots.wants(message) and self._follower_admission.admit_chunk(message, admission):
+                    self._snapshots.on_chunk(effects, sender, message)
+            case ChunkTaken():
+                self._snapshots.on_ack(effects, sender, message)
+            case StateHash():
+                self._consistency.on_hash(self._applier.hashes, sender, message)
+            case AppendEntries() if message.entries:
+                self._follower_admission.step_entries(self.core, sender, message, admission)
+            case InstallSnapshot():
+                pass  # Only ``step`` passes this to the core, once all chunks are stored.
+            case _:
+                self.core.step(sender, message)
+
+    def _lead(self, effects: Effects[W], now: Now, prepare: Prepare, *, syncing: bool) -> None:
+        self.proposer.begin_step(now, record_time=self._must_record_time)
+        self._must_record_time = False
+        self.members.step(self.time.at(now), now)
+        asked = self._barriers.ask()
+        if asked is not None:
+            self.core.read_index(ReadContext(None, asked[0]))
+        effects.held_ms = self.proposer.append(now, prepare, syncing=syncing)
+
+    def _install(self, effects: Effects[W], ready: Ready | None, snapshot: Arrived, now: Now) -> None:
+        """Switch to a received snapshot if the core accepted it. Nothing else is applied in that step."""
+        ack = Addressed(snapshot.sender, snapshot.answer)
+        if ready is None or ready.snapshot is None:
+            self._snapshots.receiver.forget()
+            effects.outbox.append(ack)
+            return
+        self._snapshots.receiver.install(effects.batch, snapshot)
+        self.store.switch(snapshot.applied, snapshot.epoch)
+        self._applier.restart(snapshot.sessions)
+        if snapshot.applied.level > self.levels.applied:
+            self.levels.applied = snapshot.applied.level
+            effects.events.append(LevelApplied(snapshot.applied.level))
+        self._configure_hashing()
+        self.time.begin_at(max(self.time.at(now), snapshot.applied.cluster_ms), now)
+        self._retention = KeptLog([])
+        self._deferred = ready.committed
+        effects.unknown += [pending.token for pending in self._proposals.settled(self._applier.sessions)]
+        effects.all_moved = True
+        effects.events.append(SnapshotInstalled(snapshot.sender, snapshot.last))
+        if snapshot.membership is not None:
+            effects.events.append(MembershipApplied(snapshot.membership))
+        self._gate.hold(ready.number, [ack])
+
+    def _handle_ready(self, effects: Effects[W], ready: Ready, *, can_apply: bool) -> None:
+        self.log.stage(effects.batch, ready)
+        for event in ready.events:
+            effects.events.append(event)
+            self._snapshots.on_event(event)
+            if isinstance(event, SteppedDown):
+                self.proposer.reset()
+            elif isinstance(event, MembershipChanged):
+                self._configure_hashing()
+        if ready.must_sync:
+            effects.must_sync = True
+            effects.ticket = ready.number
+        effects.outbox += _addressed(ready.send_now)
+        if ready.send_once_durable:
+            self._gate.hold(ready.number, _addressed(ready.send_once_durable))
+        for context, index in ready.reads:
+            self._resolve_read(effects, context, index)
+        for context in ready.failed_reads:
+            self._resolve_read(effects, context, None)
+        if not can_apply:
+            # Deleting a stream that the deferred entries created would leave some of its keys in this batch.
+            self.core.take_back()
+        elif ready.snapshot is None:
+            self._apply(effects, ready.committed)
+        if not (self.is_leader or self.core.has_more):
+            self.members.drop()  # Only after applying: a leader may have just applied its own removal.
+        snapshots = self._snapshots
+        keep_from = self._retention.handed_over(
+            ready.entries, self.core.log.applied, snapshots.oldest_needed_index, snapshots.sender.sent_bytes
+        )
+        if keep_from is not None:
+            self.log.compact(effects.batch, keep_from)
+
+    def _resolve_read(self, effects: Effects[W], context: ReadContext, index: Index | None) -> None:
+        if context.requester is None:
+            self._barriers.answered(context.number, index)
+        else:
+            effects.outbox.append(Addressed(context.requester, ReadAnswer(context.number, index)))
+
+    def _apply(self, effects: Effects[W], entries: tuple[Entry, ...]) -> None:
+        if not entries:
+            return
+        done = self._applier.apply(effects, entries)
+        for entry in entries[:done]:
+            if entry.kind is EntryKind.MEMBERSHIP:
+                applied = MembershipApplied(decode(entry.data))
+                effects.events.append(applied)
+                self.members.applied(EntryId(entry.term, entry.index), applied.membership)
+        newest = entries[done - 1].index
+        self.core.applied(newest)
+        self.proposer.on_applied(newest)
+        if done < len(entries):
+            self.core.take_back()
+
+    def _configure_hashing(self) -> None:
+        self._applier.hashes.alone = self.is_sole_member
+
+
+def _addressed(messages: tuple[Outgoing, ...]) -> list[Addressed]:
+    return [Addressed(each.to, each.message) for each in messages]

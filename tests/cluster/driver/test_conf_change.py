@@ -29,7 +29,7 @@ def test_what_is_asked_of_a_node_that_is_alone_again_does_not_wait_for_others() 
             world.driver.change_membership(wish, told.append)
         await asyncio.sleep(1)
         assert [each.learners for each in told if isinstance(each, Membership)] == [(N4,), (), (N5,)]
-        assert world.group.leads
+        assert world.driver.replica.is_leader
 
     simulate(play)
 

@@ -78,13 +78,13 @@ def test_who_stays_away_is_waited_for_once_and_not_for_long() -> None:
         world = await node()
         await asyncio.gather(syncs_waited(world, 0), syncs_waited(world, 0))
         first, *later = await in_turn(world, 1, 0.001)
-        assert 1.5 < first <= 1 + proposer.LONGEST_MS / 1000 / SYNC_S
+        assert 1.5 < first <= 1 + proposer.MAX_LINGER_MS / 1000 / SYNC_S
         assert max(later) == pytest.approx(1)
 
     simulate(main)
 
 
-@pytest.mark.parametrize(("writers", "size"), [(proposer.MOST_WRITES + 1, 1), (2, proposer.MOST_BYTES)])
+@pytest.mark.parametrize(("writers", "size"), [(proposer.MAX_LINGER_WRITES + 1, 1), (2, proposer.MAX_LINGER_BYTES)])
 def test_many_or_large_writes_take_turns(writers: int, size: int) -> None:
     async def main() -> None:
         world = await node()
@@ -104,7 +104,7 @@ def test_others_hardly_pay_for_it(load: str, monkeypatch: pytest.MonkeyPatch) ->
         return mean(await LOADS[load](await node()))
 
     waited = simulate(main)
-    monkeypatch.setattr(proposer, "MOST_WRITES", 0)
+    monkeypatch.setattr(proposer, "MAX_LINGER_WRITES", 0)
     assert waited < 1.1 * simulate(main)
 
 
@@ -112,7 +112,7 @@ def test_it_begins_again_when_it_pays_again() -> None:
     async def main() -> None:
         world = await node()
         await by_their_clock(world, 500)
-        await in_turn(world, 4, 0.001, times=proposer.LONGEST_PAUSE)
+        await in_turn(world, 4, 0.001, times=proposer.MAX_BACKOFF_ROUNDS)
         assert mean(await in_turn(world, 4, 0.001)) < 1.15
 
     simulate(main)

@@ -46,7 +46,7 @@ def test_who_acknowledges_what_there_never_was_ends_the_node() -> None:
 
     async def main() -> None:
         driver, followers = await leading()
-        core = driver.replica.group.core
+        core = driver.replica.core
         followers.deliver(NEXT, AppendReply(core.term, Index(core.log.last + 1)))
         await settle()
         assert "acknowledged" in str(driver.failure)

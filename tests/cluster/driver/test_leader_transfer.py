@@ -19,7 +19,7 @@ def test_it_waits_until_another_one_leads() -> None:
         await settle()
         assert followers.told, "the next one is told to stand"
         assert not handing.done(), "nobody else leads yet"
-        term = driver.replica.group.core.term
+        term = driver.replica.core.term
         followers.deliver(followers.told[0], Heartbeat(Term(term + 1), Index(0), 0))
         await settle()
         assert handing.done()
@@ -35,7 +35,7 @@ def test_it_gives_up_in_bounded_time() -> None:
         began = asyncio.get_running_loop().time()
         await driver.transfer_leadership()
         assert asyncio.get_running_loop().time() - began <= ATTEMPTS * ATTEMPT_S + 0.1
-        assert driver.replica.group.core.role is Role.LEADER
+        assert driver.replica.core.role is Role.LEADER
         assert followers.told
         driver.close()
 

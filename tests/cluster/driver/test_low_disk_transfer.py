@@ -107,7 +107,7 @@ def test_a_follower_gives_the_leader_what_its_own_disk_has_no_room_for() -> None
         await look(driver, 10)
         with pytest.raises(StorageFull):
             driver.group.propose(create("s"), 1)
-        term = driver.replica.group.core.term
+        term = driver.replica.core.term
         followers.deliver(OTHER, Heartbeat(Term(term + 1), Index(0), 0))
         await settle()
         driver.group.propose(create("s"), 1)
@@ -158,24 +158,24 @@ def test_a_follower_that_takes_nothing_says_so_once_and_tells_its_leader(caplog:
     async def main() -> None:
         driver, followers = await leading()
         way = making_way(driver)
-        term = Term(driver.replica.group.core.term + 1)
+        term = Term(driver.replica.core.term + 1)
         await look(driver, 40)
         followers.deliver(OTHER, Heartbeat(term, Index(0), 0))
         await settle()
         await looks(way)
-        before = driver.replica.group.core.log.last
+        before = driver.replica.core.log.last
         followers.heard.clear()
-        message = AppendEntries(term, driver.replica.group.core.log.newest, (entry(term, Index(before + 1)),), Index(0))
+        message = AppendEntries(term, driver.replica.core.log.newest, (entry(term, Index(before + 1)),), Index(0))
         followers.deliver(OTHER, message)
         await settle()
         to, answer = followers.heard[-1]
         assert isinstance(answer, HeartbeatReply)
         assert (to, answer.term, answer.room) == (OTHER, term, Room.NONE)
-        assert driver.replica.group.core.log.last == before
+        assert driver.replica.core.log.last == before
         await look(driver, 100)
         followers.deliver(OTHER, message)
         await settle()
-        assert driver.replica.group.core.log.last == before + 1
+        assert driver.replica.core.log.last == before + 1
         await looks(way)
         assert [record.getMessage() for record in caplog.records if record.name.endswith("leader_transfer")] == [
             "the disk is full: entries of the leader are not taken; what is here is shown",

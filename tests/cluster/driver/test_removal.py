@@ -40,7 +40,7 @@ async def following(kv: StallingKv | None = None) -> tuple[Driver, Followers]:
     await start_driver(driver)
     others.deliver(NEXT, Heartbeat(TERM, Index(0), 0))
     await settle()
-    assert driver.replica.group.core.leader == NEXT
+    assert driver.replica.core.leader == NEXT
     return driver, others
 
 
@@ -160,7 +160,7 @@ def test_its_own_log_says_so_once_that_is_committed_and_again_at_the_next_start(
         left = Membership(THREE.members[1:], removed=(1,))
         others.deliver(NEXT, AppendEntries(TERM, NOTHING, (membership(1, THREE), membership(2, left)), Index(1)))
         await settle()
-        assert driver.replica.group.core.membership == left
+        assert driver.replica.core.membership == left
         assert not driver.status().removal_notice, "it may yet be taken back"
         assert driver.status().removal_notice == ""
         others.deliver(NEXT, AppendEntries(TERM, EntryId(TERM, Index(2)), (), Index(2)))
@@ -190,7 +190,7 @@ def test_the_removal_of_another_one_is_nothing_to_it() -> None:
         left = Membership(THREE.members[:2], removed=(3,))
         others.deliver(NEXT, AppendEntries(TERM, NOTHING, (membership(1, left),), Index(1)))
         await settle()
-        assert driver.replica.group.core.applied_membership == left
+        assert driver.replica.core.applied_membership == left
         assert not driver.status().removal_notice
         driver.close()
 

@@ -130,11 +130,11 @@ def test_a_window_ends_although_an_idle_node_is_killed_again_and_again() -> None
 
 def test_no_time_is_kept_while_nothing_counts_on_it() -> None:
     async def entries(world: World) -> Index:
-        before = world.group.core.log.last
+        before = world.driver.replica.core.log.last
         await asyncio.sleep(30)
         world.driver._ready_loop.record_time()
         await settle()
-        return Index(world.group.core.log.last - before)
+        return Index(world.driver.replica.core.log.last - before)
 
     async def main() -> None:
         world = await started()

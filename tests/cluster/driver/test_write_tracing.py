@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from opentelemetry.trace import SpanKind
 
-from durable_streams_cluster.replica.group import Group
+from durable_streams_cluster.replica.replica import Replica
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.grpc_api.harness import append as request
 from tests.cluster.grpc_api.harness import replies, served
@@ -89,7 +89,7 @@ def test_what_is_answered_is_let_go_while_others_wait(monkeypatch: pytest.Monkey
 
     async def main() -> None:
         world, kept = await traced()
-        monkeypatch.setattr(Group, "waits", True)
+        monkeypatch.setattr(Replica, "has_unsent_writes", True)
         with kept.traces.below(PARENT):
             for _ in range(3):
                 await world.streams.append(append("s"))

@@ -37,7 +37,7 @@ LIMITS = replace(Limits(), max_append_bytes=300 * KIB, max_inflight_bytes=600 * 
 
 def handlers_for(world: World, traces: Traces | None = None) -> StreamsHandlers:
     """Return the handlers of a node that has joined a cluster."""
-    stored = StoredIdentity(world.group.core.membership.nodes[0], 1, "c-1")
+    stored = StoredIdentity(world.driver.replica.core.membership.nodes[0], 1, "c-1")
     others = {stored.node: "stale", NodeId("n9"): "not of this cluster"}
     backend = Deferred[StreamsBackend]()
     handlers = StreamsHandlers(

@@ -327,7 +327,7 @@ def test_many_small_appends_make_a_page_that_is_larger_than_its_data() -> None:
 def test_clients_are_told_which_nodes_there_are_and_who_leads_until_the_node_goes() -> None:
     async def play() -> None:
         async with served() as it:
-            group = it.world.driver.replica.group
+            group = it.world.driver.replica
             own = group.core.membership.nodes[0]
             call = it.stub.Nodes(pb.NodesRequest())
             told = await call.read()

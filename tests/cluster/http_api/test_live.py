@@ -81,11 +81,11 @@ def test_a_node_that_is_alone_ends_no_live_reads() -> None:
 def test_a_node_without_a_leader_ends_its_live_reads() -> None:
     async def main() -> None:
         world, chores, stream, poll = await watched()
-        world.group.leaderless_ticks = CUT_OFF_TICKS - 1
+        world.driver.replica.leaderless_ticks = CUT_OFF_TICKS - 1
         await asyncio.sleep(2)
         assert not stream.done
         assert not poll.done
-        world.group.leaderless_ticks = CUT_OFF_TICKS
+        world.driver.replica.leaderless_ticks = CUT_OFF_TICKS
         await asyncio.sleep(2)
         assert stream.done
         assert control(stream)["streamNextOffset"]

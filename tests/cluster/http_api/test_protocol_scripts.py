@@ -124,7 +124,7 @@ class Client:
 
     async def do_trim(self, command: Command) -> str:
         path = command.word()
-        ref = self._world.group.store.committed.find(path)
+        ref = self._world.driver.replica.store.committed.find(path)
         outcome = await self._world.driver.group.propose(Trim(path, ref.id, int(command.word())), 1)
         return type(outcome).__name__
 

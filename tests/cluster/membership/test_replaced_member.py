@@ -19,7 +19,7 @@ def test_its_vote_is_not_counted(next_: int, other: int, *, elected: bool) -> No
         followers.incarnations = {NEXT: next_, OTHER: other}
         await start_driver(driver)
         await asyncio.sleep(20)
-        assert driver.replica.group.leads is elected
+        assert driver.replica.is_leader is elected
         driver.close()
 
     simulate(main)
@@ -35,7 +35,7 @@ def test_who_learns_late_that_it_took_the_members_place_is_led_by_it() -> None:
         await start_driver(driver)
         others.deliver(NEXT, Heartbeat(Term(7), Index(0), 0))
         await settle()
-        assert (driver.replica.group.core.leader, driver.replica.group.core.term) == (NEXT, 7)
+        assert (driver.replica.core.leader, driver.replica.core.term) == (NEXT, 7)
         driver.close()
 
     simulate(main)

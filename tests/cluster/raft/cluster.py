@@ -44,9 +44,8 @@ from durable_streams_cluster.raft import (
     Truncated,
     VoteReply,
     changed,
-    status,
 )
-from tests.cluster.raft.checker import Checker
+from tests.cluster.raft.checker import Checker, check_transition
 from tests.cluster.raft.disk import Batch, Disk, Image, Machine
 
 Link = tuple[NodeId, NodeId]
@@ -118,7 +117,7 @@ class Cluster:
         core, before = node.core, node.status
         yield core
         node.status = after = core.status()
-        status.check(before, after)
+        check_transition(before, after)
         core.log.check()
         for progress in core._state.progress.values():
             progress.check()

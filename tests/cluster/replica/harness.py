@@ -1,14 +1,17 @@
 """A replica on a store that remembers every write, so that a test can lose the newest ones."""
 
 import itertools
+from collections.abc import Callable
 
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.raft import FEATURE_LEVEL, Membership, Settings
+from durable_streams_cluster.raft import FEATURE_LEVEL, Membership, Room, Settings
 from durable_streams_cluster.replica import log_compaction
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.conf_change import Result
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.identity import ReplicaIdentity
+from durable_streams_cluster.replica.messages import Reason
+from durable_streams_cluster.replica.policy import Prepare
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.codecs import decode_entry, decode_proposals
@@ -41,6 +44,22 @@ def of_group(
     return Replica(identity, kv, now, random=lambda below: (int(name[1:]) - 1) * 3 % below, settings=settings)
 
 
+class Policy:
+    """An ``AdmissionPolicy`` and ``Prepare`` that accept everything unchanged, until a test replaces an attribute."""
+
+    def __init__(self) -> None:
+        self.check_forwarded: Callable[[Command, int], Reason | None] = lambda _command, _size: None
+        self.disk_pressure: Callable[[int], Room] = lambda _: Room.PLENTY
+        self.has_emergency_space: Callable[[int], bool] = lambda _: True
+        self.prepare: Prepare = lambda command: (command,)
+
+
+def step(replica: Replica, now: Now, policy: Policy | None = None, *, syncing: bool = False) -> Effects:
+    """Run one step without executing its effects."""
+    policy = policy or Policy()
+    return replica.step(now, admission=policy, prepare=policy.prepare, syncing=syncing)
+
+
 class Node:
     """Carries effects out as ``replica`` asks, one step at a time."""
 
@@ -55,6 +74,7 @@ class Node:
     ) -> None:
         self.batches: list[WriteBatch] = []
         self.kv = MemoryKv()
+        self.policy = Policy()
         for batch in batches or ():
             self._write(batch)
         self.steady_ms, self.wall_ms = steady_ms, 1_000_000
@@ -78,7 +98,7 @@ class Node:
 
     def turn(self) -> Effects:
         """Decide, and carry out everything but the sync."""
-        effects = self.replica.turn(self.now)
+        effects = step(self.replica, self.now, self.policy)
         self.carry_out(effects)
         return effects
 
@@ -106,7 +126,7 @@ class Node:
             effects = self.turn()
             if self.unsynced:
                 self.sync()
-            elif effects.held_ms and self.replica.group.waits:
+            elif effects.held_ms and self.replica.has_unsent_writes:
                 self.steady_ms += effects.held_ms
             elif not effects.more:
                 return
@@ -114,7 +134,7 @@ class Node:
     def boot(self) -> "Node":
         self.replica.tick()
         self.settle()
-        assert self.replica.group.can_read
+        assert self.replica.is_active_leader
         return self
 
     def done(self, command: Command) -> Outcome:
@@ -125,7 +145,7 @@ class Node:
 
     def content(self, path: str) -> bytes | None:
         """What a reader finds at a path."""
-        view = self.replica.group.store.committed
+        view = self.replica.store.committed
         ref = view.find(path)
         meta = view.meta(ref) if ref is not None else None
         if ref is None or meta is None:

@@ -35,7 +35,7 @@ def lagging(appends: int = 100) -> Trio:
         trio.done(append("kept", b"%d" % (number % 10) + BODY))
     trio.done(create("new"))
     trio.tick(2)
-    assert trio.leader.replica.group.core.log.first > 10
+    assert trio.leader.replica.core.log.first > 10
     return trio
 
 

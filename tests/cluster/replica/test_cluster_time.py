@@ -7,6 +7,7 @@ from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.memory import MemoryKv
+from tests.cluster.replica.harness import step
 
 LEADER, HERE = NodeId("n1"), NodeId("n2")
 DAY_MS = 86_400_000
@@ -22,11 +23,11 @@ class Follower:
 
     def hears(self, cluster_ms: int, steady_ms: int) -> None:
         self.replica.deliver(LEADER, [Heartbeat(Term(1), Index(0), 0, cluster_ms)])
-        self.kv.write(self.replica.turn(Now(steady_ms, 0)).batch)
+        self.kv.write(step(self.replica, Now(steady_ms, 0)).batch)
         self.replica.written()
 
     def time(self, steady_ms: int) -> int:
-        return self.replica.group.time.at(Now(steady_ms, 0))
+        return self.replica.time.at(Now(steady_ms, 0))
 
 
 def test_a_follower_whose_clock_is_fast_does_not_get_ahead() -> None:

@@ -17,9 +17,9 @@ from durable_streams_cluster.replica.conf_change import (
     MembershipApplied,
 )
 from durable_streams_cluster.replica.feature_level import LevelApplied
-from durable_streams_cluster.replica.group import Group
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.messages import SnapshotChunk
+from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled
 from durable_streams_cluster.storage.memory import MemoryKv
 from tests.cluster.replica.harness import append, create
@@ -38,10 +38,10 @@ def test_a_node_that_joins_is_sent_everything_and_counts_once_it_has_caught_up()
     assert (made.voters, made.learners) == ((N1, N2, N3), (N4,))
     assert trio.nodes["n4"].content("a") == b"one"
     trio.tick(STEADY_TICKS - 10)
-    assert trio.leader.replica.group.core.membership.learners == (N4,)
+    assert trio.leader.replica.core.membership.learners == (N4,)
     trio.tick(LAG_TICKS + 20)
     for node in trio.nodes.values():
-        assert node.replica.group.core.membership.member(N4) == Member(N4, 4, "host:4")
+        assert node.replica.core.membership.member(N4) == Member(N4, 4, "host:4")
     trio.done(append("a", b" two"), at="n4")
     assert trio.nodes["n1"].content("a") == b"one two"
 
@@ -63,10 +63,10 @@ def test_who_falls_behind_does_not_rise() -> None:
     for _ in range(STEADY_TICKS + LAG_TICKS):
         trio.done(append("a", b"x"))
         trio.tick()
-    assert trio.leader.replica.group.core.membership.learners == (N4,)
+    assert trio.leader.replica.core.membership.learners == (N4,)
     trio.cut = set()
     trio.tick(STEADY_TICKS + LAG_TICKS)
-    assert trio.leader.replica.group.core.membership.learners == ()
+    assert trio.leader.replica.core.membership.learners == ()
 
 
 def test_pauses_of_a_learner_neither_help_nor_harm_it() -> None:
@@ -80,9 +80,9 @@ def test_pauses_of_a_learner_neither_help_nor_harm_it() -> None:
         trio.tick(2 * HEARD_TICKS)  # It counts as heard for the first half.
         trio.cut = set()
     assert STEADY_TICKS > 3 * 3 * HEARD_TICKS
-    assert trio.leader.replica.group.core.membership.learners == (N4,)
+    assert trio.leader.replica.core.membership.learners == (N4,)
     trio.tick(3 * HEARD_TICKS)
-    assert trio.leader.replica.group.core.membership.learners == ()
+    assert trio.leader.replica.core.membership.learners == ()
 
 
 def test_one_that_went_since_it_caught_up_is_not_promoted() -> None:
@@ -129,10 +129,10 @@ def risen_without_a_voter() -> Trio:
 def test_who_is_promoted_is_not_counted_on() -> None:
     """n3 is gone; should n4 go, too, before anybody notices, three of four would be needed, and there are two."""
     trio = risen_without_a_voter()
-    assert trio.leader.replica.group.core.membership.learners == (N4,)
+    assert trio.leader.replica.core.membership.learners == (N4,)
     assert isinstance(trio.change(Remove(N3)), Membership)
     trio.tick(1)
-    assert trio.leader.replica.group.core.membership.voters == (N1, N2, N4)
+    assert trio.leader.replica.core.membership.voters == (N1, N2, N4)
 
 
 def test_no_turn_is_left_out_that_promotes_somebody() -> None:
@@ -140,7 +140,7 @@ def test_no_turn_is_left_out_that_promotes_somebody() -> None:
     trio = risen_without_a_voter()
     leader, now = trio.leader.replica, trio.leader.now
     assert leader.rests(now, syncing=False) is not None
-    core = leader.group.core
+    core = leader.core
     leader.deliver(N3, (AppendReply(core.term, core.log.last),))
     assert leader.rests(now, syncing=False) is None
 
@@ -150,7 +150,7 @@ def test_a_learner_that_does_not_rise_is_promoted_when_somebody_says_so() -> Non
     trio.join("n4")
     trio.change(AddLearner(Member(N4, 4)))
     trio.tick(STEADY_TICKS + LAG_TICKS)
-    assert trio.leader.replica.group.core.membership.learners == (N4,)
+    assert trio.leader.replica.core.membership.learners == (N4,)
     made = trio.change(Promote(N4))
     assert isinstance(made, Membership)
     assert made.voters == (N1, N2, N3, N4)
@@ -163,7 +163,7 @@ def test_one_that_comes_back_with_another_disk_takes_the_place_of_itself() -> No
     trio.nodes["n3"] = type(trio.nodes["n3"])(name="n3", voters=())
     trio.change(Join(Member(N3, 30, rises=True)))
     trio.tick(STEADY_TICKS + LAG_TICKS)
-    assert trio.leader.replica.group.core.membership.voters == (N1, N2, N3)
+    assert trio.leader.replica.core.membership.voters == (N1, N2, N3)
     # Now with an incarnation that is known.
     trio.cut = {"n3"}
     refused = trio.change(Join(Member(N3, 31, rises=True)))
@@ -175,7 +175,7 @@ def test_one_that_comes_back_with_another_disk_takes_the_place_of_itself() -> No
     assert isinstance(made, Membership)
     assert (made.voters, made.learners, made.removed) == ((N1, N2), (N3,), (30,))
     trio.tick(STEADY_TICKS + LAG_TICKS)
-    assert trio.leader.replica.group.core.membership.voters == (N1, N2, N3)
+    assert trio.leader.replica.core.membership.voters == (N1, N2, N3)
 
 
 def test_a_stranger_gets_no_members_name_while_that_is_only_started_anew() -> None:
@@ -205,8 +205,8 @@ def test_what_would_leave_too_few_is_not_done() -> None:
 
 def test_a_new_leader_counts_on_nobody_from_whom_it_has_not_heard() -> None:
     trio = Trio().boot()
-    first = trio.leader.replica.group
-    second = next(NodeId(name) for name, node in trio.nodes.items() if node.replica.group is not first)
+    first = trio.leader.replica
+    second = next(NodeId(name) for name, node in trio.nodes.items() if node.replica is not first)
     gone = next(name for name, node in trio.nodes.items() if name not in (first.identity.node, second))
     trio.cut = {gone}
     first.transfer_to(second)
@@ -256,7 +256,7 @@ def test_what_became_of_a_change_is_unknown_to_a_leader_that_lost_its_lead() -> 
     assert [old.changes[token] for token in tokens] == [None, Objection.NOT_LEADER]
     trio.cut = set()
     trio.tick(10)
-    assert old.replica.group.core.membership == Membership.of("n1", "n2", "n3")
+    assert old.replica.core.membership == Membership.of("n1", "n2", "n3")
 
 
 def test_a_leader_that_removes_itself_says_that_it_is_done() -> None:
@@ -268,7 +268,7 @@ def test_a_leader_that_removes_itself_says_that_it_is_done() -> None:
     assert isinstance(made, Membership)
     assert NodeId(name) not in made.nodes
     trio.cut = {name}
-    assert trio.leader.replica.group.core.membership == made
+    assert trio.leader.replica.core.membership == made
 
 
 def test_a_membership_survives_restarts() -> None:
@@ -281,7 +281,7 @@ def test_a_membership_survives_restarts() -> None:
     for name in ("n1", "n2", "n3"):
         trio.restart(name)
     trio.tick(100)
-    assert {node.replica.group.core.membership for node in trio.nodes.values()} == {made}
+    assert {node.replica.core.membership for node in trio.nodes.values()} == {made}
 
 
 def test_a_membership_comes_with_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -297,10 +297,10 @@ def test_a_membership_comes_with_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> 
     trio.cut = set()
     trio.tick(20)
     assert "n3" in trio.saw(SnapshotInstalled)
-    assert trio.nodes["n3"].replica.group.core.membership == made
+    assert trio.nodes["n3"].replica.core.membership == made
     assert ("n3", MembershipApplied(made)) in trio.happened, "it is committed, whichever way it came"
     trio.restart("n3")
-    assert trio.nodes["n3"].replica.group.core.membership == made
+    assert trio.nodes["n3"].replica.core.membership == made
 
 
 def test_who_joins_after_the_log_was_compacted_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -314,7 +314,7 @@ def test_who_joins_after_the_log_was_compacted_gets_a_snapshot(monkeypatch: pyte
     trio.tick(STEADY_TICKS + LAG_TICKS + 20)
     assert "n4" in trio.saw(SnapshotInstalled)
     assert "n4" in trio.saw(LevelApplied), "its data directory is no older than that of others"
-    assert trio.nodes["n4"].replica.group.core.membership.voters == (N1, N2, N3, N4)
+    assert trio.nodes["n4"].replica.core.membership.voters == (N1, N2, N3, N4)
     assert trio.nodes["n4"].content("a") == trio.nodes["n1"].content("a")
 
 
@@ -329,7 +329,7 @@ def test_who_is_removed_is_sent_no_snapshot_any_more(monkeypatch: pytest.MonkeyP
     trio.passes = lambda sender, to, message: not isinstance(message, SnapshotChunk)
     trio.change(Join(Member(N4, 4, rises=True)))
     trio.tick(10)
-    sender = trio.leader.replica.group._sender
+    sender = trio.leader.replica._snapshots.sender
     assert sender.hold is not None
     trio.change(Remove(N4))
     assert sender.hold is None
@@ -341,5 +341,5 @@ def test_another_directory_under_the_name_of_the_only_member_is_not_by_itself(di
     identity = ReplicaIdentity(
         node=N1, initial_membership=Membership((Member(N1, 7),)), run_id=1, instance_id=directory
     )
-    group = Group(identity, MemoryKv(), Now(0, 0), random=lambda _: 0)
-    assert (group.by_itself, group.alone) == (itself, itself)
+    group = Replica(identity, MemoryKv(), Now(0, 0), random=lambda _: 0)
+    assert (group.is_sole_member, group.is_sole_voter) == (itself, itself)

@@ -1,17 +1,20 @@
 """A replica whose disk is full: it takes nothing, shows what it has, and goes on when there is room."""
 
+from functools import partial
+
 import pytest
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
+from durable_streams_cluster.driver.leader_transfer import choose_transferee
 from durable_streams_cluster.raft import NOTHING, SCANT_BYTES, AppendEntries, Entry, EntryId, EntryKind, Room
 from durable_streams_cluster.replica import log_compaction
-from durable_streams_cluster.replica.follower_admission import Intake
+from durable_streams_cluster.replica.follower_admission import FollowerAdmission
 from durable_streams_cluster.replica.messages import PeerMessage, SnapshotChunk
 from durable_streams_cluster.replica.read_barrier import Barrier
 from durable_streams_cluster.replica.snapshots import GIVE_UP_TICKS, SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.outcomes import Deleted
-from tests.cluster.replica.harness import append, create
+from tests.cluster.replica.harness import Policy, append, create
 from tests.cluster.replica.three_replicas import NAMES, Trio
 
 T1, T2 = Term(1), Term(2)
@@ -25,11 +28,15 @@ def chunk(size: int) -> SnapshotChunk:
     return SnapshotChunk(T1, 1, 0, EntryId(T1, Index(9)), ((b"k", bytes(size - 1)),), 0)
 
 
-def intake(free: int) -> Intake:
-    made = Intake()
-    made.room = lambda coming: Room.NONE if coming > free else Room.LOW
-    made.spares = lambda _: False
-    return made
+class Follower:
+    """A ``FollowerAdmission`` on a disk with ``free`` bytes."""
+
+    def __init__(self, free: int) -> None:
+        self.admission, self.policy = FollowerAdmission(), Policy()
+        self.policy.disk_pressure = lambda coming: Room.NONE if coming > free else Room.LOW
+        self.policy.has_emergency_space = lambda _: False
+        self.begin = partial(self.admission.begin_step, policy=self.policy)
+        self.takes = partial(self.admission.admit_chunk, policy=self.policy)
 
 
 class Core:
@@ -47,15 +54,15 @@ class Core:
         self.given.append(self.room)
 
 
-def give(made: Intake, size: int, term: Term = T1, core: Core | None = None) -> Room:
+def give(made: Follower, size: int, term: Term = T1, core: Core | None = None) -> Room:
     core = core or Core()
-    made.entries(core, NodeId("n2"), message(size, term))  # type: ignore[arg-type]
+    made.admission.step_entries(core, NodeId("n2"), message(size, term), made.policy)  # type: ignore[arg-type]
     (room,) = core.given
     return room
 
 
 def test_all_that_comes_in_one_turn_counts() -> None:
-    made = intake(100)
+    made = Follower(100)
     assert made.begin(T1) is Room.LOW
     assert give(made, 60) is Room.LOW
     assert give(made, 60) is Room.NONE
@@ -66,27 +73,27 @@ def test_all_that_comes_in_one_turn_counts() -> None:
 
 
 def test_what_was_refused_is_not_asked_for_before_it_finds_room() -> None:
-    made = intake(100)
+    made = Follower(100)
     assert give(made, 200) is Room.NONE
     assert made.begin(T1) is Room.NONE, "or it would come again at once, and in vain"
     assert made.begin(T2) is Room.LOW, "another leader may not have it"
-    made.room = lambda coming: Room.NONE if coming > 300 else Room.LOW
+    made.policy.disk_pressure = lambda coming: Room.NONE if coming > 300 else Room.LOW
     assert made.begin(T1) is Room.LOW
     assert give(made, 200) is Room.LOW
-    made.room = lambda coming: Room.NONE if coming > 100 else Room.LOW
+    made.policy.disk_pressure = lambda coming: Room.NONE if coming > 100 else Room.LOW
     assert made.begin(T1) is Room.LOW, "it was taken"
 
 
 def test_the_largest_that_was_refused_is_remembered() -> None:
-    made = intake(100)
+    made = Follower(100)
     assert give(made, 200) is Room.NONE
     assert give(made, 10) is Room.NONE, "it lacks the one before"
-    made.room = lambda coming: Room.NONE if coming > 150 else Room.LOW
+    made.policy.disk_pressure = lambda coming: Room.NONE if coming > 150 else Room.LOW
     assert made.begin(T1) is Room.NONE
 
 
 def test_a_former_leader_says_nothing_of_what_comes() -> None:
-    made, core = intake(100), Core()
+    made, core = Follower(100), Core()
     core.term = T2
     assert give(made, 200, T2) is Room.NONE
     assert give(made, 10, T1, core) is Room.PLENTY, "as before"
@@ -94,8 +101,8 @@ def test_a_former_leader_says_nothing_of_what_comes() -> None:
 
 
 def test_a_full_disk_takes_a_little_that_is_sent_nevertheless_and_says_that_it_is_full() -> None:
-    made, core = intake(-1), Core()
-    made.spares = lambda coming: coming <= SCANT_BYTES + 100
+    made, core = Follower(-1), Core()
+    made.policy.has_emergency_space = lambda coming: coming <= SCANT_BYTES + 100
     assert give(made, SCANT_BYTES, core=core) is Room.LOW
     assert core.room is Room.NONE
     assert give(made, 101) is Room.NONE, "with what came before"
@@ -104,7 +111,7 @@ def test_a_full_disk_takes_a_little_that_is_sent_nevertheless_and_says_that_it_i
 
 
 def full(trio: Trio, name: str, room: Room = Room.NONE) -> None:
-    trio.nodes[name].replica.group.intake.room = lambda _: room
+    trio.nodes[name].policy.disk_pressure = lambda _: room
 
 
 def follower_of(trio: Trio) -> str:
@@ -141,7 +148,7 @@ def test_a_follower_without_room_does_not_vouch_for_the_clock_of_its_leader() ->
     trio.tick(10)
     for number in range(20):
         trio.done(append("s", b"%d" % number))
-        core = leader.replica.group.core
+        core = leader.replica.core
         assert core.clocks.is_doubted(core.membership.voters, leader.steady_ms, leader.wall_ms)
         trio.tick()
 
@@ -165,11 +172,11 @@ def shows(trio: Trio, name: str) -> list[object]:
 def test_it_neither_loses_its_leader_nor_stands() -> None:
     trio = Trio().boot()
     full(trio, follower_of(trio))
-    leader, term = trio.leader, trio.leader.replica.group.core.term
+    leader, term = trio.leader, trio.leader.replica.core.term
     for number in range(20):
         trio.done(create(f"s{number}"))
         trio.tick(10)
-    assert (trio.leader, trio.leader.replica.group.core.term) == (leader, term)
+    assert (trio.leader, trio.leader.replica.core.term) == (leader, term)
 
 
 def test_a_snapshot_that_finds_no_room_is_sent_again_when_there_is(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -209,35 +216,35 @@ def test_a_snapshot_that_finds_no_room_is_sent_again_when_there_is(monkeypatch: 
 def test_who_has_room_is_handed_over_to_first() -> None:
     trio = Trio().boot()
     trio.done(create("s"))
-    group = trio.leader.replica.group
+    group = trio.leader.replica
     one, other = (name for name in NAMES if trio.nodes[name] is not trio.leader)
-    assert group.successor() in (one, other)
+    assert choose_transferee(group.core) in (one, other)
     for name, there in ((one, other), (other, one)):
         full(trio, name, Room.ENOUGH)
         full(trio, there, Room.PLENTY)
         trio.tick(5)
-        assert group.successor() == group.successor(Room.PLENTY) == NodeId(there)
+        assert choose_transferee(group.core) == choose_transferee(group.core, Room.PLENTY) == NodeId(there)
     full(trio, one, Room.LOW)
     full(trio, other, Room.LOW)
     trio.tick(5)
-    assert group.successor(Room.PLENTY) is None
-    assert group.successor() in (one, other), "who ends hands over nevertheless"
+    assert choose_transferee(group.core, Room.PLENTY) is None
+    assert choose_transferee(group.core) in (one, other), "who ends hands over nevertheless"
 
 
 def test_who_is_behind_is_not_handed_over_to_before_one_that_has_all_and_enough_room() -> None:
     trio = Trio().boot()
-    group = trio.leader.replica.group
+    group = trio.leader.replica
     one, other = (name for name in NAMES if trio.nodes[name] is not trio.leader)
     full(trio, one, Room.ENOUGH)
     trio.tick(5)
     trio.passes = lambda _, to, sent: to != other or not isinstance(sent, AppendEntries)
     trio.done(create("s"))
     trio.tick(5)
-    assert group.successor() == NodeId(one)
-    assert group.successor(Room.PLENTY) == NodeId(other), "it makes way for room"
+    assert choose_transferee(group.core) == NodeId(one)
+    assert choose_transferee(group.core, Room.PLENTY) == NodeId(other), "it makes way for room"
     full(trio, one, Room.LOW)
     trio.tick(5)
-    assert group.successor() == NodeId(other)
+    assert choose_transferee(group.core) == NodeId(other)
 
 
 def test_where_no_disk_has_room_streams_are_deleted_and_another_leads() -> None:
@@ -251,8 +258,8 @@ def test_where_no_disk_has_room_streams_are_deleted_and_another_leads() -> None:
     trio.leader.propose(Delete("s"), token)
     trio.tick(10)
     assert isinstance(trio.leader.answers[token], Deleted)
-    former, group = trio.leader, trio.leader.replica.group
-    heir = group.successor()
+    former, group = trio.leader, trio.leader.replica
+    heir = choose_transferee(group.core)
     assert heir is not None
     assert group.transfer_to(heir)
     trio.tick(10)

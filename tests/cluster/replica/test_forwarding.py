@@ -9,7 +9,7 @@ from durable_streams_cluster.raft.messages import AppendEntries, Heartbeat, Time
 from durable_streams_cluster.replica import proposer
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.effects import Effects
-from durable_streams_cluster.replica.forwarding import BYTES_PER_TICK, GIVE_AGAIN_TICKS
+from durable_streams_cluster.replica.forwarding import BYTES_PER_TICK, RETRANSMIT_TICKS
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.messages import AskRead, Forward, ReadAnswer, Reason, Refused
 from durable_streams_cluster.replica.read_barrier import Barrier, Barriers
@@ -17,7 +17,7 @@ from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.streams.commands import Delete, grows
-from tests.cluster.replica.harness import append, create
+from tests.cluster.replica.harness import Policy, append, create, step
 from tests.cluster.replica.three_replicas import Trio
 
 LEADER, HERE, NEXT = NodeId("n1"), NodeId("n2"), NodeId("n3")
@@ -39,7 +39,7 @@ class Follower:
         self.turn()
 
     def turn(self) -> Effects:
-        effects = self.replica.turn(Now(0, 0))
+        effects = step(self.replica, Now(0, 0))
         self.kv.write(effects.batch)
         self.replica.written()
         if effects.must_sync:
@@ -76,7 +76,7 @@ def test_a_write_is_given_again_though_others_are_answered() -> None:
     follower.replica.propose(Delete("dropped"), "dropped", 0)
     (dropped,) = forwarded(follower.turn())
     again: list[Proposal] = []
-    for number in range(2 * GIVE_AGAIN_TICKS):
+    for number in range(2 * RETRANSMIT_TICKS):
         follower.replica.propose(Delete(f"{number}"), number, 0)
         (other,) = (each for each in forwarded(follower.turn()) if each != dropped)
         follower.commit(other)
@@ -92,7 +92,7 @@ def test_what_is_only_late_is_not_given_again() -> None:
     follower.replica.propose(Delete("s"), "mine", 0)
     (mine,) = forwarded(follower.turn())
     follower.leader_has = Index(3)
-    for _ in range(5 * GIVE_AGAIN_TICKS):
+    for _ in range(5 * RETRANSMIT_TICKS):
         assert not forwarded(follower.tick())
     for number in range(3):
         assert not forwarded(follower.turn())
@@ -104,7 +104,7 @@ def test_a_large_write_is_not_given_again_while_it_is_under_way() -> None:
     follower = Follower()
     follower.replica.propose(append("s", bytes(16 * MIB)), "large", 0)
     assert forwarded(follower.turn())
-    for _ in range(GIVE_AGAIN_TICKS + 16 * MIB // BYTES_PER_TICK):
+    for _ in range(RETRANSMIT_TICKS + 16 * MIB // BYTES_PER_TICK):
         assert not forwarded(follower.tick())
     assert any(forwarded(follower.tick()) for _ in range(3)), "a peer may have dropped it"
 
@@ -114,14 +114,14 @@ def test_nothing_small_overtakes_what_found_no_room(monkeypatch: pytest.MonkeyPa
     middle of it, and refused the large ones in front of them: given again, they came behind."""
     monkeypatch.setattr(proposer, "MAX_INFLIGHT_BYTES", 6_000)
     trio = Trio().boot()
-    term = trio.leader.replica.group.core.term
+    term = trio.leader.replica.core.term
     sizes = (3_000, 3_000, 10, 3_000, 10)
     letter = tuple(Proposal(Origin(77, number), append("s", bytes(size))) for number, size in enumerate(sizes, 1))
-    assert refused(trio.leader.replica.group.lead.take(Forward(letter, term, 1, 0))) == [
+    assert refused(trio.leader.replica.proposer.accept(Forward(letter, term, 1, 0), Policy())) == [
         (Reason.OVERLOADED, (2, 3, 4, 5))
     ]
     trio.settle()
-    assert refused(trio.leader.replica.group.lead.take(Forward(letter[1:], term, 2, 0))) == [
+    assert refused(trio.leader.replica.proposer.accept(Forward(letter[1:], term, 2, 0), Policy())) == [
         (Reason.OVERLOADED, (4, 5))
     ]
 
@@ -140,9 +140,9 @@ def test_writes_keep_their_order_while_a_leader_tries_to_hand_over() -> None:
     leader = trio.leader
     here, hangs = (name for name, node in trio.nodes.items() if node is not leader)
     trio.passes = lambda sender, to, message: not isinstance(message, TimeoutNow)
-    assert leader.replica.group.transfer_to(NodeId(hangs))
+    assert leader.replica.transfer_to(NodeId(hangs))
     trio.tick(29)
-    assert not leader.replica.group.core.may_propose
+    assert not leader.replica.core.may_propose
     writer = trio.nodes[here]
     writer.propose(append("s", b"first,"), "first")
     carried(trio, here, writer.turn())
@@ -151,8 +151,8 @@ def test_writes_keep_their_order_while_a_leader_tries_to_hand_over() -> None:
     carried(trio, here, writer.turn())
     leader.steady_ms += 50
     leader.replica.tick()
-    assert leader.replica.group.core.may_propose
-    trio._send(leader.replica.group.identity.node, answer)
+    assert leader.replica.core.may_propose
+    trio._send(leader.replica.identity.node, answer)
     trio.tick(3)
     assert writer.content("s") == b"first,second,"
 
@@ -174,7 +174,7 @@ def test_nothing_is_taken_behind_a_letter_that_was_dropped() -> None:
 
 def test_nothing_is_taken_behind_a_letter_that_found_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer, "MAX_INFLIGHT_BYTES", 6_000)
-    group = Trio().boot().leader.replica.group
+    group = Trio().boot().leader.replica
     leader = group.lead
     small, large = (Proposal(Origin(77, number), append("s", bytes(size))) for number, size in enumerate((0, 9_000), 1))
 
@@ -193,20 +193,20 @@ def test_a_write_whose_refusal_was_lost_does_not_come_behind_a_later_one(reason:
     """The later one was taken, and the first given again when it seemed lost: both were acknowledged."""
     trio = Trio().boot()
     trio.done(create("s"))
-    leader = trio.leader.replica.group.lead
+    policy = trio.leader.policy
     writer = next(node for node in trio.nodes.values() if node is not trio.leader)
     trio.passes = lambda sender, to, message: not isinstance(message, Refused)
-    leader.refuses = lambda command, size: reason
+    policy.check_forwarded = lambda command, size: reason
     writer.propose(append("s", b"first,"), "first")
     trio.tick()
     trio.passes = lambda sender, to, message: True
-    leader.refuses = lambda command, size: None
+    policy.check_forwarded = lambda command, size: None
     writer.propose(append("s", b"second,"), "second")
-    trio.tick(2 * GIVE_AGAIN_TICKS)
+    trio.tick(2 * RETRANSMIT_TICKS)
     writer.propose(append("s", b"third,"), "third")
     trio.tick(2)
     assert writer.content("s") == b"first,third,", "the second was refused"
-    assert not writer.replica.group.pending
+    assert not writer.replica.pending
 
 
 def test_where_no_disk_has_room_writes_are_refused_at_once_also_after_an_election() -> None:
@@ -216,7 +216,7 @@ def test_where_no_disk_has_room_writes_are_refused_at_once_also_after_an_electio
     former, writer = trio.leader, trio.nodes["n3"]
     assert former is trio.nodes["n1"]
     for node in trio.nodes.values():
-        node.replica.group.lead.refuses = lambda command, _: Reason.FULL if grows(command) else None
+        node.policy.check_forwarded = lambda command, _: Reason.FULL if grows(command) else None
     trio.cut = {"n1"}
     writer.replica.lost(NodeId("n1"))
     told = list[object]()
@@ -253,10 +253,12 @@ def test_a_former_leader_that_refuses_late_changes_no_order() -> None:
 
 def test_what_was_sent_to_a_leader_of_another_term_is_not_taken() -> None:
     """It may be behind what that one refused; whoever sent it gives all of it to the leader of this term."""
-    leader = Trio().boot().leader.replica.group
+    leader = Trio().boot().leader.replica
     letter = (Proposal(Origin(77, 1), append("s", b"x")),)
-    assert refused(leader.lead.take(Forward(letter, Term(leader.core.term + 1), 1, 0))) == [(Reason.NOT_LEADER, (1,))]
-    assert not leader.lead.take(Forward(letter, leader.core.term, 1, 0))
+    assert refused(leader.proposer.accept(Forward(letter, Term(leader.core.term + 1), 1, 0), Policy())) == [
+        (Reason.NOT_LEADER, (1,))
+    ]
+    assert not leader.proposer.accept(Forward(letter, leader.core.term, 1, 0), Policy())
 
 
 def test_a_question_is_asked_again_though_writes_are_answered() -> None:
@@ -264,14 +266,14 @@ def test_a_question_is_asked_again_though_writes_are_answered() -> None:
     follower.replica.read(Barrier("dropped", 0))
     questions = [each for each in follower.turn().outbox if isinstance(each.message, AskRead)]
     assert len(questions) == 1
-    for number in range(2 * GIVE_AGAIN_TICKS):
+    for number in range(2 * RETRANSMIT_TICKS):
         follower.replica.propose(Delete(f"{number}"), number, 0)
         follower.commit(forwarded(follower.turn())[-1])
         asked = [each.message for each in follower.tick().outbox if isinstance(each.message, AskRead)]
         if asked:
             follower.replica.deliver(LEADER, [ReadAnswer(asked[0].number, follower.last.index)])
             follower.turn()
-            assert not follower.replica.group.pending
+            assert not follower.replica.pending
             return
     raise AssertionError("it waits until it is given up")
 
@@ -302,10 +304,10 @@ def test_what_an_earlier_life_is_told_is_nothing_to_this_one() -> None:
     (before,) = (each.message for each in earlier.turn().outbox if isinstance(each.message, AskRead))
     follower.replica.deliver(LEADER, [Refused(Reason.OVERLOADED, (1,), 8, 2, 1), ReadAnswer(before.number, Index(0))])
     effects = follower.turn()
-    assert (effects.refusals, follower.replica.group.pending) == ([], 2)
+    assert (effects.refusals, follower.replica.pending) == ([], 2)
     follower.replica.deliver(LEADER, [Refused(Reason.OVERLOADED, (1,), 9, 2, 1), ReadAnswer(question.number, Index(0))])
     assert follower.turn().refusals == [("mine", Reason.OVERLOADED)]
-    assert not follower.replica.group.pending
+    assert not follower.replica.pending
 
 
 def test_a_leader_that_cannot_commit_appends_its_writes_once_and_no_more_than_has_room(
@@ -320,9 +322,9 @@ def test_a_leader_that_cannot_commit_appends_its_writes_once_and_no_more_than_ha
     for number in range(10):
         leader.propose(append("s", b"%d" % number + bytes(1_999)), number)
         trio.tick()
-    trio.tick(3 * GIVE_AGAIN_TICKS)
+    trio.tick(3 * RETRANSMIT_TICKS)
     assert trio.leader is leader
-    log = leader.replica.group.core.log
+    log = leader.replica.core.log
     assert log.last - log.committed <= 4
     trio.passes = lambda *_: True
     trio.tick(20)

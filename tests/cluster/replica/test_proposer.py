@@ -31,7 +31,7 @@ def test_under_load_what_is_committed_is_told_with_the_next_entry() -> None:
 
 def test_a_stream_that_is_due_ends_once_before_the_appends_of_an_entry() -> None:
     node = Node().boot()
-    node.replica.group.lead.prepare = lambda command: (Expire(getattr(command, "path", ""), 1, 0), command)
+    node.policy.prepare = lambda command: (Expire(getattr(command, "path", ""), 1, 0), command)
     for number, path in enumerate("aabab"):
         node.propose(append(path, b"x"), number)
     node.settle()

@@ -24,7 +24,7 @@ def test_a_broken_connection_costs_what_was_under_way_only() -> None:
     trio = lagging(4000)
     far_behind(trio, 6)
     seen = pieces(trio)
-    trio.leader.replica.lost(trio.nodes["n3"].replica.group.identity.node)
+    trio.leader.replica.lost(trio.nodes["n3"].replica.identity.node)
     trio.tick(20)
     assert seen[0][1] == 7
     assert len({attempt for attempt, _ in seen}) == 1
@@ -43,11 +43,11 @@ def test_who_cannot_be_reached_is_sent_one_piece_a_tick(reached: int) -> None:
         nonlocal tried
         if isinstance(message, SnapshotChunk):
             tried += 1
-            trio.nodes[sender].replica.lost(trio.nodes[to].replica.group.identity.node)
+            trio.nodes[sender].replica.lost(trio.nodes[to].replica.identity.node)
         return not isinstance(message, SnapshotChunk)
 
     trio.passes = breaks
-    trio.leader.replica.lost(trio.nodes["n3"].replica.group.identity.node)
+    trio.leader.replica.lost(trio.nodes["n3"].replica.identity.node)
     trio.tick(20)
     assert 10 < tried <= 20
     trio.passes = lambda sender, to, message: True
@@ -63,7 +63,7 @@ def test_an_answer_that_was_lost_is_given_again() -> None:
     trio.tick(5)
     trio.passes = lambda sender, to, message: True
     seen = pieces(trio)
-    trio.leader.replica.lost(trio.nodes["n3"].replica.group.identity.node)
+    trio.leader.replica.lost(trio.nodes["n3"].replica.identity.node)
     trio.tick(20)
     assert seen[0][1] == 5
     assert len({attempt for attempt, _ in seen}) == 1
@@ -76,7 +76,7 @@ def test_who_was_started_anew_in_the_middle_gets_another_attempt_at_once(reached
     trio = lagging(4000)
     far_behind(trio, reached)
     trio.restart("n3")
-    trio.leader.replica.lost(trio.nodes["n3"].replica.group.identity.node)
+    trio.leader.replica.lost(trio.nodes["n3"].replica.identity.node)
     seen = pieces(trio)
     trio.tick(40)
     assert len({attempt for attempt, number in seen if number == 0}) == 1
@@ -117,7 +117,7 @@ def test_of_large_appends_one_is_under_way_at_a_time() -> None:
     trio.tick(5)
     assert 2 * MIB < under_way <= 2 * MIB + snapshots.WINDOW_BYTES
     trio.passes = lambda *_: True
-    trio.leader.replica.lost(trio.nodes["n3"].replica.group.identity.node)
+    trio.leader.replica.lost(trio.nodes["n3"].replica.identity.node)
     trio.tick(40)
     assert trio.saw(SnapshotInstalled) == ["n3"]
     agree(trio)
@@ -181,6 +181,6 @@ def test_who_is_gone_for_good_is_given_up_though_it_hardly_got_anything() -> Non
     trio.cut.add("n3")
     leader = trio.leader.replica
     for _ in range(GIVE_UP_TICKS + SLOW_TICKS + 10):
-        leader.lost(trio.nodes["n3"].replica.group.identity.node)
+        leader.lost(trio.nodes["n3"].replica.identity.node)
         trio.tick()
-    assert leader.group._sender.hold is None, "nothing is pinned for it"
+    assert leader._snapshots.sender.hold is None, "nothing is pinned for it"

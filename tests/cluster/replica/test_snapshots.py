@@ -6,7 +6,7 @@ from durable_streams_cluster.common.errors import FromNewerBuild
 from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.raft import FEATURE_LEVEL, EntryId, RequestVote, Room
 from durable_streams_cluster.replica import log_compaction
-from durable_streams_cluster.replica.forwarding import GIVE_AGAIN_TICKS
+from durable_streams_cluster.replica.forwarding import RETRANSMIT_TICKS
 from durable_streams_cluster.replica.messages import ChunkTaken, PeerMessage, SnapshotChunk
 from durable_streams_cluster.replica.snapshots import FORGET_TICKS, GIVE_UP_TICKS, SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.storage import keys
@@ -65,7 +65,7 @@ def test_a_sender_holds_the_log_that_the_follower_will_want() -> None:
     for _ in range(100):
         trio.done(append("kept", BODY))
     trio.passes = lambda sender, to, message: True
-    trio.nodes["n3"].replica.deliver(trio.leader.replica.group.identity.node, stuck)
+    trio.nodes["n3"].replica.deliver(trio.leader.replica.identity.node, stuck)
     trio.tick(20)
     assert trio.saw(SnapshotInstalled) == ["n3"], "one was enough"
     agree(trio)
@@ -78,7 +78,7 @@ def test_what_is_appended_while_a_snapshot_travels_is_held_up_to_its_size(monkey
     stuck = without_its_end(trio)
     for _ in range(300):
         trio.done(append("kept", BODY))
-    trio.nodes["n3"].replica.deliver(trio.leader.replica.group.identity.node, stuck)
+    trio.nodes["n3"].replica.deliver(trio.leader.replica.identity.node, stuck)
     trio.tick(20)
     assert trio.saw(SnapshotInstalled) == ["n3"], "one was enough"
     for _ in range(100):
@@ -104,10 +104,10 @@ def test_a_snapshot_takes_its_time_while_somebody_waits_at_who_gets_it() -> None
     trio.nodes["n3"].propose(append("kept", b"asked"))
     trio.tick(3)
     assert stuck
-    trio.tick(GIVE_AGAIN_TICKS + 10)
+    trio.tick(RETRANSMIT_TICKS + 10)
     trio.passes = lambda sender, to, message: True
     assert len(stuck) == 1
-    trio.nodes["n3"].replica.deliver(trio.leader.replica.group.identity.node, stuck)
+    trio.nodes["n3"].replica.deliver(trio.leader.replica.identity.node, stuck)
     trio.settle()
     assert trio.saw(SnapshotInstalled) == ["n3"], "one was enough"
     agree(trio)
@@ -134,14 +134,14 @@ def test_an_attempt_that_fails_begins_anew_and_leaves_nothing() -> None:
 
 def test_what_came_of_an_attempt_before_the_disk_was_full_gives_its_room_back() -> None:
     trio = lagging(600)
-    intake = trio.nodes["n3"].replica.group.intake
+    policy = trio.nodes["n3"].policy
     came = set[int]()
 
     def fills(_: str, to: str, message: PeerMessage) -> bool:
         if isinstance(message, SnapshotChunk):
             came.add(message.number)
             if message.number > 1:
-                intake.room = lambda _: Room.NONE
+                policy.disk_pressure = lambda _: Room.NONE
         return True
 
     trio.passes = fills
@@ -153,7 +153,7 @@ def test_what_came_of_an_attempt_before_the_disk_was_full_gives_its_room_back() 
     trio.tick(FORGET_TICKS + 20)
     everything(trio.nodes["n3"])
     assert not trio.saw(SnapshotInstalled)
-    trio.passes, intake.room = lambda *_: True, lambda _: Room.PLENTY
+    trio.passes, policy.disk_pressure = lambda *_: True, lambda _: Room.PLENTY
     trio.tick(GIVE_UP_TICKS)
     assert trio.saw(SnapshotInstalled) == ["n3"]
     agree(trio)
@@ -165,15 +165,15 @@ def test_one_that_is_whole_waits_for_a_turn_however_long() -> None:
     node = trio.nodes["n3"]
     trio.cut.clear()
     for _ in range(1000):
-        if node.replica.group._arrived is not None:
+        if node.replica._snapshots._complete is not None:
             break
         for each in trio.nodes.values():
             each.replica.tick()
         trio.round()
-    assert node.replica.group._arrived is not None
+    assert node.replica._snapshots._complete is not None
     for _ in range(GIVE_UP_TICKS):
         node.replica.tick()
-    assert not node.replica.group._receiver.has_more, "nothing of it is swept"
+    assert not node.replica._snapshots.receiver.has_more, "nothing of it is swept"
     trio.settle()
     assert trio.saw(SnapshotInstalled) == ["n3"]
     agree(trio)
@@ -190,7 +190,7 @@ def test_a_node_that_dies_while_a_snapshot_arrives_shows_what_it_did_and_gets_an
     assert trio.nodes["n3"].content("kept") == b"first"
     trio.passes = lambda sender, to, message: True
     for node in trio.nodes.values():
-        node.replica.lost(trio.nodes["n3"].replica.group.identity.node)
+        node.replica.lost(trio.nodes["n3"].replica.identity.node)
     trio.tick(20)
     assert trio.saw(SnapshotInstalled) == ["n3"]
     agree(trio)
@@ -209,14 +209,14 @@ def test_a_node_that_dies_after_an_install_goes_on_from_it() -> None:
 
 def test_another_leader_in_the_middle_sends_its_own() -> None:
     trio = lagging(600)
-    first = trio.leader.replica.group.identity.node
+    first = trio.leader.replica.identity.node
     trio.passes = lambda sender, to, message: not (isinstance(message, SnapshotChunk) and message.number > 1)
     trio.cut.clear()
     trio.tick(3)
     trio.passes = lambda sender, to, message: True
     trio.cut.add(first)
     trio.tick(100)
-    assert trio.leader.replica.group.identity.node != first
+    assert trio.leader.replica.identity.node != first
     assert trio.saw(SnapshotInstalled) == ["n3"]
     trio.cut.clear()
     trio.tick(50)
@@ -231,11 +231,11 @@ def test_pieces_that_come_twice_or_late_change_nothing() -> None:
         if isinstance(message, SnapshotChunk):
             seen.append((sender, message))
             for of, old in seen:
-                trio.nodes[to].replica.deliver(trio.nodes[of].replica.group.identity.node, [old])
+                trio.nodes[to].replica.deliver(trio.nodes[of].replica.identity.node, [old])
         return (
             not isinstance(message, ChunkTaken)
             or trio.nodes[to].replica.deliver(  # type: ignore[func-returns-value]
-                trio.nodes[sender].replica.group.identity.node, [message, message]
+                trio.nodes[sender].replica.identity.node, [message, message]
             )
             is None
         )
@@ -288,7 +288,7 @@ def test_forks_and_sessions_come_along() -> None:
 def test_the_state_of_a_newer_build_stops_the_node_before_it_is_shown() -> None:
     trio = lagging()
     follower = trio.nodes["n3"]
-    follower.replica.group.levels.own = trio.leader.replica.group.store.applied.level - 1
+    follower.replica.levels.own = trio.leader.replica.store.applied.level - 1
     trio.cut.clear()
     with pytest.raises(FromNewerBuild, match=r"the snapshot of n. needs feature level"):
         trio.tick(20)
@@ -298,8 +298,8 @@ def test_the_state_of_a_newer_build_stops_the_node_before_it_is_shown() -> None:
 def test_a_piece_that_comes_in_the_turn_of_a_new_term_is_swept_all_the_same() -> None:
     trio = lagging(4000)
     far_behind(trio, 1)
-    node, leader = trio.nodes["n3"], trio.leader.replica.group
-    receiver, term = node.replica.group._receiver, leader.core.term
+    node, leader = trio.nodes["n3"], trio.leader.replica
+    receiver, term = node.replica._snapshots.receiver, leader.core.term
     trio.cut.add("n3")
     receiver.forget()
     trio.settle()
@@ -318,10 +318,10 @@ def test_who_leads_first_after_an_install_and_a_restart_knows_that_the_cluster_i
     while not trio.saw(SnapshotInstalled):
         trio.tick()
     before = trio.nodes["n3"]
-    assert before.replica.group.log.first > before.replica.group.log.last
+    assert before.replica.log.first > before.replica.log.last
     trio.nodes["n3"] = node = Node(before.batches, name="n3", voters=("n1", "n2", "n3"), level=FEATURE_LEVEL + 1)
     trio.tick(10)
-    trio.leader.replica.group.transfer_to(node.replica.group.identity.node)
+    trio.leader.replica.transfer_to(node.replica.identity.node)
     trio.settle()
     assert trio.leader is node
-    assert node.replica.group.levels.used == FEATURE_LEVEL
+    assert node.replica.levels.used == FEATURE_LEVEL

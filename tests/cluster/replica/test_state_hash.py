@@ -30,7 +30,7 @@ def test_equal_replicas_never_differ() -> None:
 def damage(trio: Trio, name: str) -> None:
     """Its state says that a stream is one byte longer than it is."""
     node = trio.nodes[name]
-    view = node.replica.group.store.committed
+    view = node.replica.store.committed
     ref = view.find("s")
     assert ref is not None
     meta = view.meta(ref)
@@ -71,7 +71,7 @@ def test_it_is_a_leader_that_stops_if_the_others_agree() -> None:
     busy(trio, 10)
     changed = follower_of(trio)
     damage(trio, changed)
-    assert trio.leader.replica.group.transfer_to(NodeId(changed))
+    assert trio.leader.replica.transfer_to(NodeId(changed))
     trio.tick(5)
     assert trio.leader is trio.nodes[changed]
     assert ended(trio) == changed

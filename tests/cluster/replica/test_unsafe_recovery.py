@@ -124,7 +124,7 @@ def gone_on(node: Node, drawn: int = 0) -> Node:
 
 
 def place(node: Node, path: str, offset: Offset) -> read.Place:
-    view = node.replica.group.store.committed
+    view = node.replica.store.committed
     ref = view.find(path)
     assert ref is not None
     meta = view.meta(ref)
@@ -195,7 +195,7 @@ def test_whoever_joins_gets_the_same_state_and_not_the_log_from_before() -> None
     joined = trio.nodes["n4"]
     assert joined.content("a") == b"both here. more"
     assert place(joined, "a", lost) is read.Place.GONE
-    one, other = (trio.nodes[name].replica.group.store.applied for name in ("n1", "n4"))
+    one, other = (trio.nodes[name].replica.store.applied for name in ("n1", "n4"))
     assert one == other
     assert one.group.lost_floor > LOST_GENERATIONS
 
@@ -209,13 +209,13 @@ def test_the_members_are_this_node_alone_and_the_old_directories_are_removed() -
     trio.settle()
     trio.ask(Remove(N4), at="n1")
     trio.settle()
-    assert trio.nodes["n1"].replica.group.core.membership.nodes == ("n1", "n2", "n3")
+    assert trio.nodes["n1"].replica.core.membership.nodes == ("n1", "n2", "n3")
     node = gone_on(trio.nodes["n1"])
-    assert node.replica.group.core.membership == Membership((Member(N1, 77, "host:1"),), (4,))
+    assert node.replica.core.membership == Membership((Member(N1, 77, "host:1"),), (4,))
     node.boot()
-    assert node.replica.group.core.membership == Membership((Member(N1, 77, "host:1"),), (4,))
+    assert node.replica.core.membership == Membership((Member(N1, 77, "host:1"),), (4,))
     again = Node(node.batches, name="n1", voters=(), directory=77)
-    assert again.replica.group.core.membership.nodes == (N1,)
+    assert again.replica.core.membership.nodes == (N1,)
 
 
 def test_a_log_of_which_nothing_was_applied_is_gone_on_from_too() -> None:
@@ -228,8 +228,8 @@ def test_a_log_of_which_nothing_was_applied_is_gone_on_from_too() -> None:
     unapplied = Node(
         [batch for batch in source.batches if not any(op.family == 1 for op in batch.ops)], name="n1", voters=()
     )
-    assert unapplied.replica.group.store.applied.index == 0
+    assert unapplied.replica.store.applied.index == 0
     node = gone_on(unapplied)
-    assert node.replica.group.store.applied.index == 1
-    assert node.replica.group.core.log.first == 2
+    assert node.replica.store.applied.index == 1
+    assert node.replica.core.log.first == 2
     assert node.boot().content("a") == b""

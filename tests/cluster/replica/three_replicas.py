@@ -40,7 +40,7 @@ class Trio:
     def ask(self, wish: Wish, at: str | None = None) -> object:
         """Ask for a change; its token."""
         token = object()
-        (self.leader if at is None else self.nodes[at]).replica.group.change(wish, token)
+        (self.leader if at is None else self.nodes[at]).replica.members.ask(wish, token)
         return token
 
     def restart(self, name: str) -> None:
@@ -51,7 +51,9 @@ class Trio:
     @property
     def leader(self) -> Node:
         """Who leads and is heard."""
-        (leader,) = (node for name, node in self.nodes.items() if node.replica.group.can_read and name not in self.cut)
+        (leader,) = (
+            node for name, node in self.nodes.items() if node.replica.is_active_leader and name not in self.cut
+        )
         return leader
 
     def round(self) -> bool:

@@ -164,7 +164,7 @@ def test_who_waits_for_a_majority_is_told_before_the_end() -> None:
             writing = asyncio.create_task(client.post(stream, headers=TEXT, content=b"x"))
             await others.forwarded.wait()
             reading = asyncio.create_task(client.get(stream))
-            while driver.replica.group.pending < 3:  # Both, and the start itself.  # noqa: ASYNC110
+            while driver.replica.pending < 3:  # Both, and the start itself.  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             starting.cancel()
             await serving.drain()
@@ -207,10 +207,10 @@ def test_a_disk_that_was_full_at_the_start_is_looked_at_again() -> None:
         kv.space = Space(10 * MIB, 1000 * MIB, 100 * MIB, 0, 1000 * MIB)
         async with simulated(kv) as serving:
             await asyncio.sleep(2)
-            assert serving.driver.replica.group.core.room is Room.NONE
+            assert serving.driver.replica.core.room is Room.NONE
             kv.space = Space(500 * MIB, 1000 * MIB, 100 * MIB, 0, 1000 * MIB)
             await asyncio.sleep(2)
-            assert serving.driver.replica.group.core.room is Room.PLENTY
+            assert serving.driver.replica.core.room is Room.PLENTY
 
     simulate(main)
 

@@ -123,7 +123,7 @@ def test_the_job_ends_what_nobody_asks_for() -> None:
         await world.streams.append(append("s0"))
         await asyncio.sleep(1)
         await jobs(world).expire()
-        view = world.group.store.committed
+        view = world.driver.replica.store.committed
         assert [number for number in range(20) if view.find(f"s{number}") is not None] == [0]
         assert view.find("wall") is None
         assert view.find("kept") is not None
@@ -278,7 +278,7 @@ def test_a_node_that_is_alone_comes_to_use_what_its_build_knows() -> None:
 
     async def main() -> None:
         world = await started()
-        levels = world.driver.replica.group.levels
+        levels = world.driver.replica.levels
         levels.own += 1
         running = asyncio.ensure_future(jobs(world).run())
         await asyncio.sleep(SETTLES_MS / 1000 + 5)
@@ -298,10 +298,10 @@ def test_windows_of_many_streams_are_begun_anew_together() -> None:
         paths = [f"s{number}" for number in range(50)]
         await asyncio.gather(*(streams.create(create(path, ttl_s=3600)) for path in paths))
         await asyncio.sleep(400)
-        before = driver.replica.group.core.log.last
+        before = driver.replica.core.log.last
         followers.deliver(NEXT, AskRead(1, tuple(paths), ()))
         await asyncio.sleep(1)
         assert any(isinstance(each, ReadAnswer) for _, each in followers.heard)
-        assert driver.replica.group.core.log.last <= before + 2
+        assert driver.replica.core.log.last <= before + 2
 
     simulate(main)

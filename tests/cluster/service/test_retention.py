@@ -9,7 +9,7 @@ from msgspec.structs import replace as changed
 from durable_streams_cluster.api.interface import Described, From, OffsetGone, Page
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import parse_policies
-from durable_streams_cluster.replica.group import Group
+from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.service import scan
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.service.retention import Retention
@@ -256,7 +256,7 @@ def test_who_does_not_lead_remembers_nothing(monkeypatch: pytest.MonkeyPatch) ->
             await world.streams.append(append("logs/a", bytes(size)))
         assert world.streams.retention._grown
         world.streams.retention._grown.clear()
-        monkeypatch.setattr(Group, "can_read", False)
+        monkeypatch.setattr(Replica, "is_active_leader", False)
         world.streams.retention.grew("logs/a")
         assert not world.streams.retention._grown
 

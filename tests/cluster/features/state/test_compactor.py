@@ -18,7 +18,7 @@ from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.features.state import compactor
 from durable_streams_cluster.features.state.materialize import Folded
 from durable_streams_cluster.features.state.wiring import validate_events
-from durable_streams_cluster.replica.group import Group
+from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.service import local, prefix_rewriter, scan
 from durable_streams_cluster.storage.kv import Family
 from durable_streams_cluster.streams import retention
@@ -244,7 +244,7 @@ def test_whoever_changes_the_stream_meanwhile_ends_it(
                     case "forks":
                         propose(replace(create("rooms/2", fork=Fork(PATH, None, 0)), content_type=JSON), 1)
                     case "leads no more":
-                        monkeypatch.setattr(Group, "can_read", False)
+                        monkeypatch.setattr(Replica, "is_active_leader", False)
                     case _:
                         raise StorageFull("the disk is almost full")
             return propose(command, size)

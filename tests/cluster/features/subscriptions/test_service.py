@@ -194,7 +194,7 @@ def test_no_generation_is_given_out_twice_where_another_cluster_went_on(monkeypa
         await office.ask("create", body=pull())
         await office.write("a/1", 1)
         claimed = await office.claim()
-        view = office.world.group.store.committed
+        view = office.world.driver.replica.store.committed
         state = replace(view.group_state(), lost_floor=10**12)
         monkeypatch.setattr(type(view), "group_state", lambda _: state)
         office.subscribed._on_all_moved()

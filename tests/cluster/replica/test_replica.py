@@ -15,7 +15,7 @@ from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.kv import Family, Put, WriteBatch
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted
-from tests.cluster.replica.harness import Node, append, create
+from tests.cluster.replica.harness import Node, append, create, step
 from tests.cluster.replica.three_replicas import Trio
 
 
@@ -39,10 +39,10 @@ def test_a_node_leads_only_once_its_vote_is_durable() -> None:
     second = node.turn()
     assert BecameLeader(NodeId("n1"), Term(1)) in second.events
     assert kinds(node) == ["H", "E"]
-    assert not node.replica.group.can_read, "what was committed before is not known yet"
+    assert not node.replica.is_active_leader, "what was committed before is not known yet"
     node.sync()
     node.turn()
-    assert node.replica.group.can_read
+    assert node.replica.is_active_leader
 
 
 def test_nothing_is_applied_visible_or_answered_before_it_is_durable() -> None:
@@ -58,7 +58,7 @@ def test_nothing_is_applied_visible_or_answered_before_it_is_durable() -> None:
     assert node.content("s") is None
     assert not node.answers
     node.sync()
-    applied = node.replica.turn(node.now)
+    applied = step(node.replica, node.now)
     assert [token for token, _ in applied.completions] == ["create", "append"]
     assert not applied.must_sync, "the entry is durable already: no second sync"
     assert node.content("s") is None, "readers see a turn only when it is written"
@@ -136,7 +136,7 @@ def test_nothing_is_held_longer_than_its_time_but_for_the_disk() -> None:
         node.propose(append("s", b"%d" % number), number)
         node.turn()
     node.steady_ms += HOLD_MS
-    busy = node.replica.turn(node.now, syncing=True)
+    busy = step(node.replica, node.now, syncing=True)
     assert not busy.batch
     assert not busy.held_ms, "the end of the sync brings the turn"
     node.carry_out(busy)
@@ -151,14 +151,14 @@ def test_a_refused_batch_changes_nothing_for_readers_and_is_tried_again() -> Non
     node.done(create("s"))
     node.done(append("s", b"1"))
     node.propose(append("s", b"2"), "two")
-    entries = node.replica.turn(node.now)  # the store refuses this one: nothing is carried out
+    entries = step(node.replica, node.now)  # the store refuses this one: nothing is carried out
     stored = list(node.kv.scan(Family.LOG, b"", b"\xff"))
     assert node.content("s") == b"1"
     node.propose(append("s", b"3"), "three")
     node.carry_out(entries)
     assert list(node.kv.scan(Family.LOG, b"", b"\xff")) != stored
     node.sync()
-    applied = node.replica.turn(node.now)
+    applied = step(node.replica, node.now)
     assert [token for token, _ in applied.completions] == ["two"]
     assert node.content("s") == b"1", "applied, refused by the store, and so not visible"
     assert Node(copy.copy(node.batches)).boot().content("s") == b"12", "a crash now: the entry is there"
@@ -199,24 +199,24 @@ def test_a_restart_answers_nobody_twice_and_applies_nothing_twice() -> None:
     again = Node(node.batches).boot()
     assert again.content("s") == node.content("s")
     assert not again.answers
-    assert again.replica.group.store.applied.index == again.replica.group.log.last
+    assert again.replica.store.applied.index == again.replica.log.last
 
 
 def test_cluster_time_never_goes_back_over_a_restart() -> None:
     node = Node(steady_ms=1_000_000).boot()
     node.steady_ms += 60_000
     node.done(create("s"))
-    stamped = node.replica.group.time.at(node.now)
+    stamped = node.replica.time.at(node.now)
     node.steady_ms += 5_000
     node.propose(append("s", b"in the log only"))
     node.turn()
-    unapplied = node.replica.group.time.at(node.now)
+    unapplied = node.replica.time.at(node.now)
     again = Node(node.batches, steady_ms=3).boot()
-    assert again.replica.group.time.at(again.now) >= unapplied > stamped
-    assert again.replica.group.lead.since_ms >= unapplied
+    assert again.replica.time.at(again.now) >= unapplied > stamped
+    assert again.replica.proposer.leader_since_ms >= unapplied
     again.wall_ms -= 900_000
     again.done(create("t"))
-    assert again.replica.group.time.at(again.now) >= unapplied, "a wall clock that jumps moves nothing"
+    assert again.replica.time.at(again.now) >= unapplied, "a wall clock that jumps moves nothing"
 
 
 def test_giving_up_tells_what_never_reached_the_log_from_what_did() -> None:
@@ -242,7 +242,7 @@ def test_the_log_of_an_idle_node_has_an_end(monkeypatch: pytest.MonkeyPatch) -> 
     node.done(create("s", ttl_s=10**6))
     for _ in range(100):
         node.steady_ms += 10_000
-        assert node.replica.stamp(node.now)
+        assert node.replica.record_time(node.now, required=False)
         node.settle()
     assert len(node.entries()) <= 2 * 2_000 / log_compaction.LEAST_BYTES + 1
 
@@ -256,7 +256,7 @@ def test_compaction_keeps_a_tail_and_a_restart_works_after_it(monkeypatch: pytes
         node.done(append("s", b"%03d" % number + b"." * 97))
         entries = node.entries()
         lengths.append(sum(max(size, log_compaction.LEAST_BYTES) for _, _, size in entries))
-        assert entries[-1][0] == node.replica.group.store.applied.index
+        assert entries[-1][0] == node.replica.store.applied.index
     assert node.entries()[0][0] > 1
     assert max(lengths) <= 2 * 2_000 + 200
     assert min(lengths[40:]) >= 2_000 - 200
@@ -312,7 +312,7 @@ def test_compaction_after_a_restart_keeps_what_the_last_run_left_unapplied(monke
 
 def test_an_entry_of_a_newer_build_stops_the_node() -> None:
     node = Node().boot()
-    node.replica.group.core.level = FEATURE_LEVEL + 1
+    node.replica.core.level = FEATURE_LEVEL + 1
     node.propose(create("s"))
     node.turn()
     node.sync()
@@ -396,6 +396,6 @@ def test_a_turn_applies_no_more_than_it_can_write(monkeypatch: pytest.MonkeyPatc
     written = trio.nodes["n3"].batches[before:]
     assert max(len(batch.ops) for batch in written) < 100
     assert len([batch for batch in written if keys.APPLIED_STATE in {op.key for op in puts(batch)}]) > 5
-    assert trio.nodes["n3"].replica.group.core.log.applied == trio.leader.replica.group.core.log.applied
+    assert trio.nodes["n3"].replica.core.log.applied == trio.leader.replica.core.log.applied
     for number in range(30):
         assert trio.nodes["n3"].content(f"s{number}") is None

@@ -1,0 +1,27 @@
+"""Withholding of messages until the state that they promise is durable."""
+
+from collections import deque
+
+from durable_streams_cluster.replica.messages import Addressed
+
+
+class DurabilityGate:
+    """Queue of votes and acknowledgements that wait for the sync of their Ready."""
+
+    def __init__(self) -> None:
+        self._held: deque[tuple[int, list[Addressed]]] = deque()
+        self._released: list[Addressed] = []
+
+    def hold(self, ready_number: int, messages: list[Addressed]) -> None:
+        """Hold messages until this Ready is durable. Numbers must not decrease between calls."""
+        self._held.append((ready_number, messages))
+
+    def release(self, ready_number: int) -> None:
+        """Release the messages of all Readys up to this one."""
+        while self._held and self._held[0][0] <= ready_number:
+            self._released += self._held.popleft()[1]
+
+    def take_released(self) -> list[Addressed]:
+        """Remove and return the messages that may be sent."""
+        released, self._released = self._released, []
+        return released

@@ -1,0 +1,24 @@
+"""Decisions that the replica delegates to its caller, who supplies them with every step."""
+
+from collections.abc import Callable
+from typing import Protocol, TypeAlias
+
+from durable_streams_cluster.raft import Room
+from durable_streams_cluster.replica.messages import Reason
+from durable_streams_cluster.streams.commands import Command
+
+Prepare: TypeAlias = Callable[[Command], tuple[Command, ...]]
+"""Returns the commands that the leader logs for a command: any expiry that is due, then the command itself."""
+
+
+class AdmissionPolicy(Protocol):
+    """Limits on the writes that this node accepts from its peers."""
+
+    def check_forwarded(self, command: Command, size: int) -> Reason | None:
+        """Return why the leader rejects a follower's command, or None to accept it."""
+
+    def disk_pressure(self, incoming_bytes: int) -> Room:
+        """Return the disk pressure after storing this many more bytes of log entries."""
+
+    def has_emergency_space(self, incoming_bytes: int) -> bool:
+        """Return whether a full disk can still take this many bytes of entries that consensus needs."""

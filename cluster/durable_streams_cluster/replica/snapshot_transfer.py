@@ -1,0 +1,83 @@
+"""Coordination of snapshot sending and receiving (``snapshots``) with the Raft core."""
+
+from durable_streams_cluster.common.ids import Index, NodeId
+from durable_streams_cluster.raft import Event, MembershipChanged, RaftCore, SnapshotNeeded, SteppedDown
+from durable_streams_cluster.replica.effects import Effects
+from durable_streams_cluster.replica.feature_level import Levels
+from durable_streams_cluster.replica.messages import Addressed, ChunkTaken, SnapshotChunk
+from durable_streams_cluster.replica.proposals import W
+from durable_streams_cluster.replica.snapshots import Arrived, Receiver, Sender
+from durable_streams_cluster.storage.kv import KvView
+from durable_streams_cluster.storage.stream_reader import StreamReader
+
+
+class SnapshotTransfer:
+    """The snapshots that this node is sending or receiving. The replica installs a received one."""
+
+    def __init__(self, *, kv: KvView, view: StreamReader, core: RaftCore, levels: Levels) -> None:
+        self.sender = Sender(kv, view)
+        self.receiver = Receiver(kv)
+        self._core = core
+        self._levels = levels
+        self._complete: Arrived | None = None
+        """A fully stored snapshot that waits to be installed."""
+
+    @property
+    def has_more(self) -> bool:
+        """Whether another step has snapshot work to do."""
+        return self._complete is not None or self.sender.has_more or self.receiver.has_more
+
+    def tick(self) -> None:
+        """Time out stalled transfers. A complete snapshot never times out."""
+        for node in self.sender.tick():
+            self._core.snapshot_sent(node)
+        if self._complete is None:
+            self.receiver.tick()
+
+    def on_event(self, event: Event) -> None:
+        """Start or cancel outgoing transfers."""
+        if isinstance(event, SnapshotNeeded):
+            self.sender.begin(event.node)
+        elif isinstance(event, MembershipChanged):
+            self.sender.keep(self._core.membership.nodes)
+        elif isinstance(event, SteppedDown):
+            self.sender.drop()
+
+    def on_ack(self, effects: Effects[W], follower: NodeId, ack: ChunkTaken) -> None:
+        """Process a follower's acknowledgement of a chunk."""
+        sent = self.sender.taken(follower, ack)
+        if sent is not None:
+            effects.events.append(sent)
+            self._core.snapshot_sent(follower)
+
+    def wants(self, chunk: SnapshotChunk) -> bool:
+        """Return False for a chunk from a deposed leader, or a duplicate of a complete snapshot.
+
+        Only the leader of a term sends chunks in it, so this node need not know the leader. After a write stall, the
+        queued chunks arrive before the next heartbeat.
+        """
+        return chunk.term == self._core.term and self._complete is None
+
+    def on_chunk(self, effects: Effects[W], leader: NodeId, chunk: SnapshotChunk) -> None:
+        """Stage a wanted chunk, and acknowledge it unless it completes the snapshot."""
+        result = self.receiver.take(effects.batch, leader, chunk)
+        if isinstance(result, Arrived):
+            self._levels.check(result.applied.level, f"the snapshot of {leader}")
+            self._complete = result
+        elif result is not None:
+            effects.outbox.append(Addressed(leader, result))
+
+    def take_complete(self) -> Arrived | None:
+        """Remove and return the snapshot that is ready to be installed."""
+        complete, self._complete = self._complete, None
+        return complete
+
+    def advance(self, effects: Effects[W]) -> None:
+        """Send the next chunks, and delete some keys of obsolete snapshots."""
+        for follower, chunk in self.sender.chunks(self._core.term):
+            effects.outbox.append(Addressed(follower, chunk))
+        self.receiver.sweep(effects.batch)
+
+    def oldest_needed_index(self) -> Index | None:
+        """Return the oldest log index from which a follower continues, now or after its snapshot."""
+        return min((index for index in (self._core.wanted, self.sender.hold) if index is not None), default=None)
