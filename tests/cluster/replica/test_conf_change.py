@@ -139,10 +139,10 @@ def test_no_turn_is_left_out_that_promotes_somebody() -> None:
     """A simulated leader did: n4 waited for the next tick, though n3 had answered."""
     trio = risen_without_a_voter()
     leader, now = trio.leader.replica, trio.leader.now
-    assert leader.rests(now, syncing=False) is not None
+    assert leader.idle_ms(now, syncing=False) is not None
     core = leader.core
     leader.deliver(N3, (AppendReply(core.term, core.log.last),))
-    assert leader.rests(now, syncing=False) is None
+    assert leader.idle_ms(now, syncing=False) is None
 
 
 def test_a_learner_that_does_not_rise_is_promoted_when_somebody_says_so() -> None:

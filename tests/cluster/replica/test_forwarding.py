@@ -1,5 +1,7 @@
 """What a leader dropped without a word is given to it again, however much else it answers meanwhile."""
 
+from functools import partial
+
 import pytest
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
@@ -175,17 +177,17 @@ def test_nothing_is_taken_behind_a_letter_that_was_dropped() -> None:
 def test_nothing_is_taken_behind_a_letter_that_found_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer, "MAX_INFLIGHT_BYTES", 6_000)
     group = Trio().boot().leader.replica
-    leader = group.lead
+    accept = partial(group.proposer.accept, policy=Policy())
     small, large = (Proposal(Origin(77, number), append("s", bytes(size))) for number, size in enumerate((0, 9_000), 1))
 
     def letter(proposal: Proposal, run: int, number: int) -> Forward:
         return Forward((proposal,), group.core.term, run, number)
 
-    assert not leader.take(letter(small, 1, 0))
-    assert refused(leader.take(letter(large, 2, 0))) == [(Reason.OVERLOADED, (2,))]
-    assert refused(leader.take(letter(small, 2, 1))) == [(Reason.OVERLOADED, (1,))]
-    assert not leader.take(letter(small, 1, 1)), "of an earlier run: it was given again since"
-    assert not leader.take(letter(small, 3, 0))
+    assert not accept(letter(small, 1, 0))
+    assert refused(accept(letter(large, 2, 0))) == [(Reason.OVERLOADED, (2,))]
+    assert refused(accept(letter(small, 2, 1))) == [(Reason.OVERLOADED, (1,))]
+    assert not accept(letter(small, 1, 1)), "of an earlier run: it was given again since"
+    assert not accept(letter(small, 3, 0))
 
 
 @pytest.mark.parametrize("reason", [Reason.OVERLOADED, Reason.FULL])

@@ -10,6 +10,7 @@ from durable_streams_cluster.common.ids import NodeId, Term
 from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MIB
 from durable_streams_cluster.raft import FEATURE_LEVEL, BecameLeader
 from durable_streams_cluster.replica import apply, log_compaction
+from durable_streams_cluster.replica.effects import Abandoned
 from durable_streams_cluster.replica.proposer import HOLD_MS
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.kv import Family, Put, WriteBatch
@@ -227,8 +228,8 @@ def test_giving_up_tells_what_never_reached_the_log_from_what_did() -> None:
     node.propose(append("s", b"queued,"), "queued")
     node.steady_ms += 10
     node.propose(append("s", b"younger,"), "younger")
-    assert node.replica.give_up(node.steady_ms) == (["queued"], ["logged"])
-    assert node.replica.give_up(node.steady_ms) == ([], [])
+    assert node.replica.give_up(node.steady_ms) == Abandoned(withdrawn=["queued"], unknown=["logged"], reads=[])
+    assert node.replica.give_up(node.steady_ms) == Abandoned(withdrawn=[], unknown=[], reads=[])
     node.sync()
     node.settle()
     assert node.content("s") == b"in the log,younger,", "unknown means that it may happen, withdrawn that it does not"
