@@ -84,7 +84,14 @@ def _violation(sources: Path, seed: int) -> str | None:
 
 
 def _run_tests(sources: Path, *selection: str) -> Catch | None:
-    options = ["-x", "-v", "--tb=no", "-p", "no:cacheprovider", "--basetemp", str(sources.parent / "pytest")]
+    with tempfile.TemporaryDirectory(prefix="planted-") as folder:
+        found = _first_failure(sources, folder, *selection)
+        assert found is None or not _first_failure(ROOT, folder, str(found.detector)), f"fails without the bug: {found}"
+    return found
+
+
+def _first_failure(sources: Path, folder: str, *selection: str) -> Catch | None:
+    options = ["-x", "-v", "--tb=no", "-p", "no:cacheprovider", "--basetemp", folder]
     options += ["-o", f"faulthandler_timeout={HANG_S}", "-o", "faulthandler_exit_on_timeout=true"]
     done = _run_module(sources, "pytest", *options, *selection)
     if failed := re.search(r"^FAILED (tests/.*?)(?: - (.*))?$", done.stdout, re.MULTILINE):
