@@ -359,7 +359,7 @@ class Node:
         return min(below - 1, self.hesitates + self.random.randrange(min(below, self.world.spread)))
 
     def know_level(self, event: object) -> None:
-        """As ``Serving`` does."""
+        """As ``NodeServices.drain`` does."""
         if isinstance(event, LevelApplied):
             self.oldest = max(self.oldest, event.level)
 

@@ -1,4 +1,4 @@
-"""The generated service ``Admin``: what operators ask."""
+"""Servicer of the ``Admin`` service."""
 
 from collections.abc import Mapping
 from typing import Any, Protocol
@@ -25,31 +25,31 @@ _Context = ServicerContext[Any, Any]
 
 
 class Operations(Protocol):
-    """Who answers (``AdminService`` is the real one)."""
+    """The operations of the Admin API, implemented by ``AdminService``."""
 
     async def status(self, *, members_only: bool) -> StatusReply:
-        """Who belongs, and how they are, in bounded time. Raises Unavailable: this node is of no cluster yet."""
+        """Return the members' status in bounded time. Raises Unavailable before the node has joined a cluster."""
         ...
 
     async def change(self, request: ChangeRequest) -> ChangeReply:
-        """Change the membership, in bounded time. Raises ValueError: nobody can mean that."""
+        """Change the membership in bounded time. Raises ValueError if the request is invalid."""
         ...
 
     def usage(self, request: UsageRequest) -> UsageReply:
-        """What owners of streams keep. Raises Unavailable: this node is of no cluster yet."""
+        """Return the storage used by each owner. Raises Unavailable before the node has joined a cluster."""
         ...
 
     async def copy(self, read: Read, send: Send) -> None:
-        """See ``CheckpointService.give``; raises Unavailable, too, of a node that keeps nothing on disk."""
+        """Send a checkpoint; see ``CheckpointService.give``. Raises Unavailable if the node supports no backups."""
         ...
 
     async def diagnose(self) -> Mapping[str, str]:
-        """What is to be seen of this node, by name; bounded."""
+        """Return the files of a diagnostics bundle, by name."""
         ...
 
 
 def serve_admin(server: grpc.aio.Server, operations: Operations, callers: CallerFactory) -> None:
-    """Let ``server`` answer what operators ask."""
+    """Register the ``Admin`` service with ``server``."""
     add_AdminServicer_to_server(_Service(operations, callers), server)
 
 
@@ -61,7 +61,7 @@ class _Service(AdminServicer):
         self._callers = callers
 
     async def _check(self, context: _Context) -> None:
-        """Whether an operator calls; else the call ends here."""
+        """Abort the call unless the caller has the admin scope."""
         try:
             (await self._callers.of(context).asks()).check_admin()
         except (BadRequest, Unauthenticated) as error:

@@ -10,8 +10,8 @@ MOST_WAITING = 64
 """Messages; a gateway that takes less loses what is older."""
 
 
-class Sharing:
-    """One call."""
+class ShareCall:
+    """The state of one ``Share`` call."""
 
     def __init__(self, broadcaster: Broadcaster) -> None:
         self._broadcaster = broadcaster

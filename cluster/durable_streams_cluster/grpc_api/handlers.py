@@ -13,12 +13,12 @@ from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.limits import KIB, Limits
-from durable_streams_cluster.grpc_api import codec as wire
+from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.broadcast import Sharing
+from durable_streams_cluster.grpc_api.broadcast import ShareCall
 from durable_streams_cluster.grpc_api.errors import NOT_JOINED, Failed, rejected, unread
 from durable_streams_cluster.grpc_api.follow import Follows
-from durable_streams_cluster.grpc_api.write import Asked, Writing
+from durable_streams_cluster.grpc_api.write import Asked, WriteCall
 from durable_streams_cluster.membership.topology import TopologyPublisher
 from durable_streams_cluster.streams.commands import Append, Command, Create, Delete
 from durable_streams_cluster.streams.outcomes import Appended, StreamClosed, TypeMismatch
@@ -81,8 +81,8 @@ class StreamsHandlers:
         self.draining = False
         """Whether the node is shutting down and rejects new ``Write`` calls."""
         self._paths: set[str] = set()
-        self._writing: dict[Writing, None] = {}
-        self._sharing: dict[Sharing, None] = {}
+        self._writing: dict[WriteCall, None] = {}
+        self._sharing: dict[ShareCall, None] = {}
 
     def reauthenticate(self) -> None:
         """End all streaming calls, so that their clients reconnect and authenticate again."""
@@ -103,15 +103,15 @@ class StreamsHandlers:
         self._end_bidirectional_calls()
 
     def _end_bidirectional_calls(self) -> None:
-        calls: list[Writing | Sharing] = [*self._writing, *self._sharing]
+        calls: list[WriteCall | ShareCall] = [*self._writing, *self._sharing]
         for call in calls:
             call.end()
 
     # ------------------------------------------------------------------------------------------------- one at a time
 
-    async def operate(self, caller: Caller, request: Asked, traceparent: str = "") -> wire.Reply:
+    async def operate(self, caller: Caller, request: Asked, traceparent: str = "") -> codec.Reply:
         """Create, append or delete; never an ``Error``."""
-        reply = wire.reply_of(await self.begin(await self.command(caller, request), traceparent))
+        reply = codec.reply_of(await self.begin(await self.command(caller, request), traceparent))
         if isinstance(reply, pb.Error):
             raise Failed(reply)
         return reply
@@ -123,14 +123,14 @@ class StreamsHandlers:
         found = await self._joined.streams.head(path)
         if not isinstance(found, Described):
             raise Failed(unread(found))
-        return wire.head_of(found)
+        return codec.head_of(found)
 
     async def share(
         self, caller: Caller, read: Callable[[], Awaitable[object]], write: Callable[[pb.Said], Awaitable[None]]
     ) -> None:
         """See streams.proto."""
         (await caller.who()).check_gateway()
-        sharing = Sharing(self._broadcaster)
+        sharing = ShareCall(self._broadcaster)
         self._sharing[sharing] = None
         try:
             await sharing.run(read, write)
@@ -140,18 +140,18 @@ class StreamsHandlers:
     async def list_streams(self, caller: Caller, request: pb.ListRequest) -> pb.ListReply:
         """See streams.proto."""
         (await caller.asks()).check_list(request.prefix)
-        limit = wire.limit_of(request)
-        return wire.list_of(await self._joined.streams.list_streams(request.prefix, request.after, limit), limit)
+        limit = codec.limit_of(request)
+        return codec.list_of(await self._joined.streams.list_streams(request.prefix, request.after, limit), limit)
 
     async def read(self, caller: Caller, request: pb.ReadRequest) -> pb.Page:
         """See streams.proto."""
         path = self._path(request.path)
         (await caller.asks()).check("read", path)
         most = self.budget.page_of_at_most(request.max_bytes)
-        found = await self._joined.streams.read(path, wire.place_of(request.offset), most)
+        found = await self._joined.streams.read(path, codec.place_of(request.offset), most)
         if not isinstance(found, Page):
             raise Failed(unread(found))
-        return wire.page_of(self.budget.admit(found))
+        return codec.page_of(self.budget.admit(found))
 
     # ------------------------------------------------------------------------------------------------ many at a time
 
@@ -162,7 +162,7 @@ class StreamsHandlers:
         path = self._path(request.path)
         who = await caller.asks()
         who.check("read", path)
-        streams, at = self._joined.streams, wire.place_of(request.offset)
+        streams, at = self._joined.streams, codec.place_of(request.offset)
         with self.follows.reader(streams, path, who.usage) as reader, caller.until_it_ends(who, reader.end):
             ended = await self.follows.run(reader, streams, path, at, request.max_bytes, send)
         if ended is not None:
@@ -181,7 +181,7 @@ class StreamsHandlers:
     ) -> None:
         """See streams.proto; ``read`` gives something else than requests when there are no more."""
         who = await caller.who()
-        writing = Writing(self, caller, send)
+        writing = WriteCall(self, caller, send)
         self._writing[writing] = None
         try:
             with caller.until_it_ends(who, writing.end):
@@ -205,7 +205,7 @@ class StreamsHandlers:
             case pb.AppendRequest():
                 (await caller.asks(len(request.body))).check("append", path)
                 try:
-                    return await _decoded(len(request.body), lambda: wire.append_of(request, limits))
+                    return await _decoded(len(request.body), lambda: codec.append_of(request, limits))
                 except BadRequest as error:
                     if error.code == INVALID_JSON:
                         await self._reject_first(path)
@@ -213,15 +213,15 @@ class StreamsHandlers:
             case pb.CreateRequest():
                 who = await caller.asks(len(request.body))
                 who.check("create", path)
-                fork = wire.fork_of(request, limits)
+                fork = codec.fork_of(request, limits)
                 source_type = None
                 if fork is not None:
                     who.check("read", fork.source)
                     if request.body:
                         source_type = await type_of_fork(self._joined.streams, path, fork.source)
-                owner = who.owner(wire.owner_of(request))
+                owner = who.owner(codec.owner_of(request))
                 return await _decoded(
-                    len(request.body), lambda: wire.create_of(request, fork, source_type, owner, limits)
+                    len(request.body), lambda: codec.create_of(request, fork, source_type, owner, limits)
                 )
             case pb.DeleteRequest():
                 (await caller.asks()).check("delete", path)

@@ -30,8 +30,8 @@ SLICE = 100
 Asked = pb.CreateRequest | pb.AppendRequest | pb.DeleteRequest
 
 
-class Door(Protocol):
-    """Where requests become commands, and commands happen (``StreamsHandlers``)."""
+class CommandHandler(Protocol):
+    """The part of ``StreamsHandlers`` that decodes requests and proposes commands."""
 
     async def command(self, caller: Caller, request: Asked) -> Command:
         """What is asked for. Raises BadRequest, Failed, ClusterError."""
@@ -42,12 +42,14 @@ class Door(Protocol):
         ...
 
 
-class Writing:
-    """One call."""
+class WriteCall:
+    """The state of one ``Write`` call."""
 
-    def __init__(self, door: Door, caller: Caller, send: Callable[[pb.WriteReplies], Awaitable[None]]) -> None:
+    def __init__(
+        self, handler: CommandHandler, caller: Caller, send: Callable[[pb.WriteReplies], Awaitable[None]]
+    ) -> None:
         """``send`` returns when there is room for the next."""
-        self._door = door
+        self._handler = handler
         self._caller = caller
         self._send = send
         self._replies: list[pb.WriteReply] = []
@@ -120,8 +122,8 @@ class Writing:
 
     async def _begin(self, request: pb.WriteRequest) -> None:
         try:
-            command = await self._door.command(self._caller, _operation(request))
-            answer = self._door.begin(command, request.traceparent)
+            command = await self._handler.command(self._caller, _operation(request))
+            answer = self._handler.begin(command, request.traceparent)
         except BadRequest as error:
             self._reply(request.number, broken(error))
         except Unauthenticated as error:

@@ -86,17 +86,17 @@ class PeerEndpoint:
         return said_of(self._joiner.stored)
 
     def introduced(self, said: Said) -> Said:
-        """See ``PeerRpcHandler``."""
+        """Receive another node's bootstrap information and return this node's."""
         return self._joiner.introduced(said)
 
     def report(self, cluster: str) -> ReportReply:
-        """See ``PeerRpcHandler``."""
+        """Return this node's status. Raises Unavailable unless it is a member of ``cluster``."""
         if self._manager.value is None:
             raise Unavailable(f"this node is of no cluster yet: {self.waits_for}")
         return self._manager.value.report(cluster)
 
     async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> ChangeReply:
-        """See ``PeerRpcHandler``."""
+        """Execute a membership change, or forward it to the leader."""
         if self._manager.value is None:
             # Omit ``waits_for``: it quotes the last reply, so two waiting nodes would quote each other without end.
             text = "this node is of no cluster yet; its /readyz says what it waits for"

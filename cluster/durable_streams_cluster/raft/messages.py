@@ -1,7 +1,7 @@
 """Values of the Raft core: entries, hard state, membership, and the messages between nodes.
 
 Every message carries the term of its sender when it was made. Who sent it, in which cluster and from
-which incarnation, is known of what brings it (``runtime.peers``); one from elsewhere never gets here.
+which incarnation, is known of what brings it (``transport``); one from elsewhere never gets here.
 """
 
 from enum import IntEnum

@@ -46,6 +46,8 @@ PATIENCE_S = 3.0
 UNSERVED_S = 10.0
 """A start that waits so long for a node says what it takes, in the log."""
 
+CANCEL_S = 1.0
+"""Time for background tasks to end after they are cancelled."""
 TOKEN_S = 3600.0
 """For so long one of its own tokens holds."""
 LAST_S = 3.0
@@ -228,6 +230,10 @@ class Gateway:
         await asyncio.wait([draining, asyncio.ensure_future(self._features.drain(answers_s))], timeout=answers_s)
         for task in self._tasks:
             task.cancel()
+        if self._tasks:
+            # Wait before closing the transport: it reports a cancelled call as an error once it is closed, and the task
+            # would then continue.
+            await asyncio.wait(self._tasks, timeout=CANCEL_S)
         await self._features.aclose()
         await self.streams.aclose()
         await self._transport.aclose()

@@ -13,17 +13,18 @@ from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.authenticator import Shown
 from durable_streams_cluster.common.clock import SystemClock
+from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.gateway.remote import RemoteStreams
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.errors import STATUS, Failed, broken, refused
-from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
+from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.runner import ERROR
 from durable_streams_cluster.grpc_api.streams_servicer import MOST_BYTES
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.grpc_api.harness import handlers_for
+from tests.cluster.grpc_api.harness import handlers_for, join
 from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import World
 
@@ -177,7 +178,9 @@ class Node:
 
 def listening(world: World) -> Node:
     """The service of a node."""
-    return Node(handlers_for(world))
+    backend = Deferred[StreamsBackend]()
+    join(backend, world, "node:1")
+    return Node(handlers_for(world, backend))
 
 
 def transport_to(node: Node) -> GrpcTransport:

@@ -35,12 +35,18 @@ START = "0000000000000000_0000000000000000"
 LIMITS = replace(Limits(), max_append_bytes=300 * KIB, max_inflight_bytes=600 * KIB)
 
 
-def handlers_for(world: World, traces: Traces | None = None) -> StreamsHandlers:
-    """Return the handlers of a node that has joined a cluster."""
-    stored = StoredIdentity(world.driver.replica.core.membership.nodes[0], 1, "c-1")
+def join(backend: Deferred[StreamsBackend], world: World, client_address: str) -> None:
+    """Resolve ``backend``, as a node does when it has joined a cluster."""
+    stored = StoredIdentity(world.driver.identity.node, 1, "c-1")
     others = {stored.node: "stale", NodeId("n9"): "not of this cluster"}
-    backend = Deferred[StreamsBackend]()
-    handlers = StreamsHandlers(
+    topology = TopologyPublisher(
+        stored=stored, client_address=client_address, driver=world.driver, peer_client_addresses=lambda: others
+    )
+    backend.resolve(StreamsBackend(streams=world.streams, topology=topology))
+
+
+def handlers_for(world: World, backend: Deferred[StreamsBackend], traces: Traces | None = None) -> StreamsHandlers:
+    return StreamsHandlers(
         backend=backend,
         broadcaster=Broadcaster(None),
         budget=world.app.budget,
@@ -48,16 +54,6 @@ def handlers_for(world: World, traces: Traces | None = None) -> StreamsHandlers:
         metrics=world.metrics,
         traces=traces,
     )
-    topology = TopologyPublisher(
-        stored=stored, client_address="10.0.0.1:1", driver=world.driver, peer_client_addresses=lambda: others
-    )
-    backend.resolve(
-        StreamsBackend(
-            streams=world.streams,
-            topology=topology,
-        )
-    )
-    return handlers
 
 
 def unjoined_handlers() -> StreamsHandlers:
@@ -125,7 +121,8 @@ async def served(
         world.replace_streams(
             LocalStreams(world.driver.group, limits, policies=Policies({}), guard=guard, validators=())
         )
-    calls = handlers_for(world, traces) if joined else unjoined_handlers()
+    backend = Deferred[StreamsBackend]()
+    calls = handlers_for(world, backend, traces)
     listener = grpc_server(
         authenticator=guard,
         certificates=certificates,
@@ -137,6 +134,8 @@ async def served(
     await listener.start()
     try:
         target = f"127.0.0.1:{listener.port}"
+        if joined:
+            join(backend, world, target)
         async with grpc.aio.insecure_channel(target) as channel:
             yield Served(world, calls, StreamsStub(channel), target)
     finally:

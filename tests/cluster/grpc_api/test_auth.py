@@ -101,7 +101,7 @@ async def test_a_client_gets_a_new_token_before_the_old_one_ends() -> None:
                 seen += len(page.bodies)
                 if b"29," in page.bodies[-1]:
                     break
-        assert len(minted) > 5
+        assert len(set(minted)) >= 3, "each token expires within 1.5 s, and the calls lasted more than 3 s"
         assert b"".join((await stream.read()).bodies) == b"".join(b"%d," % number for number in range(30))
 
 

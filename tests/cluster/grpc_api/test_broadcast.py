@@ -57,7 +57,7 @@ async def test_gateways_hear_each_other_and_the_node() -> None:
 @looped
 async def test_who_takes_nothing_loses_what_is_oldest() -> None:
     spreading, written, takes = Broadcaster(None), list[pb.Said](), asyncio.Event()
-    call = broadcast.Sharing(spreading)
+    call = broadcast.ShareCall(spreading)
 
     async def write(said: pb.Said) -> None:
         await takes.wait()

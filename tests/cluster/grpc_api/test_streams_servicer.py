@@ -332,7 +332,7 @@ def test_clients_are_told_which_nodes_there_are_and_who_leads_until_the_node_goe
             call = it.stub.Nodes(pb.NodesRequest())
             told = await call.read()
             assert (told.cluster, told.node, told.leader) == ("c-1", own, own)
-            assert [(each.name, each.target) for each in told.nodes] == [(own, "10.0.0.1:1")]
+            assert [(each.name, each.target) for each in told.nodes] == [(own, it.target)]
             # Of what has not changed nothing is told; of what has, at once.
             for watch in it.world.driver._ready_loop._listeners:
                 watch(LeaderChanged(None, Term(9)))

@@ -10,7 +10,7 @@ import pytest
 from durable_streams_cluster.api.future import Answer
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import KIB
-from durable_streams_cluster.grpc_api.write import MAX_OPEN, MAX_REPLIES, Writing
+from durable_streams_cluster.grpc_api.write import MAX_OPEN, MAX_REPLIES, WriteCall
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.grpc_api.harness import Served, append, replies, served
 from tests.cluster.http_server.harness import until
@@ -136,7 +136,7 @@ def test_what_breaks_a_rule_is_told_so_also_when_that_is_found_later() -> None:
         async def read() -> object:
             return next(coming)
 
-        writing = Writing(door, None, send)  # type: ignore[arg-type]
+        writing = WriteCall(door, None, send)  # type: ignore[arg-type]
         running = asyncio.ensure_future(writing.run(read))
         await until(lambda: writing._open == 1)
         late.tell(BadRequest("body", "is no event"))

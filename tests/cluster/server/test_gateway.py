@@ -77,16 +77,18 @@ class Served:
 
 
 @contextlib.asynccontextmanager
-async def served(*, reaches: bool = True, limits: Limits | None = None) -> AsyncIterator[Served]:
+async def served(
+    *, reaches: bool = True, limits: Limits | None = None, auth_file: str | None = None
+) -> AsyncIterator[Served]:
     """In front of a node with a stream ``s`` of text."""
     world = await started()
     await world.streams.create(create("s"))
     await world.streams.append(append("s", b"one"))
     node = listening(world)
     node.reaches = reaches
-    open_to_all = Security(None, None, clock=SystemClock())
+    security = Security(auth_file, None, clock=SystemClock())
     one = Served(
-        Gateway(config=config(limits), security=open_to_all, transport=transport_to(node), clock=SystemClock()),
+        Gateway(config=config(limits), security=security, transport=transport_to(node), clock=SystemClock()),
         node,
         world,
     )
@@ -303,6 +305,17 @@ def test_what_still_waits_for_the_cluster_at_the_end_is_told_so(monkeypatch: pyt
             assert [answer.status_code for answer in answers] == [503, 409]
             assert answers[0].headers["retry-after"] == "1"
             assert [answer.json()["error"]["code"] for answer in answers] == ["unavailable", "outcome_unknown"]
+
+    run(main)
+
+
+def test_rejects_requests_without_credentials(tmp_path: Path) -> None:
+    (tmp_path / "auth.toml").write_text(f'[signing]\nkeys = ["{32 * "k"}"]')
+
+    async def main() -> None:
+        async with served(auth_file=str(tmp_path / "auth.toml")) as one:
+            assert (await one.get("/v1/stream/s")).status_code == 401
+            assert (await one.post("/v1/stream/s", "two")).status_code == 401
 
     run(main)
 

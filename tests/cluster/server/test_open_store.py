@@ -38,7 +38,7 @@ class Directory:
         return open_store.identity(config, self.kv, self.file)
 
     def begin(self, record: tuple[Member, ...] = (), *, begun: bool = True) -> StoredIdentity:
-        """As ``Birth`` does after the first start."""
+        """As ``ClusterJoiner`` does after the first start."""
         first = self.open(**({"initial-cluster": THREE} if len(record) != 1 else {}))
         record = tuple(each if each.node != N1 else Member(N1, first.incarnation, each.address) for each in record)
         stored = StoredIdentity(N1, first.incarnation, cluster_of(record), record, begun)
