@@ -63,7 +63,7 @@ STATUS: Final[Mapping["Error.Code.ValueType", str]] = {
     Error.OUTCOME_UNKNOWN: "UNKNOWN",
     Error.UNAUTHENTICATED: "UNAUTHENTICATED",
     Error.PERMISSION_DENIED: "PERMISSION_DENIED",
-    Error.FAILED_PRECONDITION: "FAILED_PRECONDITION",
+    Error.SUBSCRIPTION: "FAILED_PRECONDITION",
 }
 """The names of gRPC's status codes. UNAVAILABLE alone may be sent again by whoever knows no more than that."""
 

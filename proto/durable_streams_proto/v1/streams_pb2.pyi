@@ -928,8 +928,8 @@ class Error(_message.Message):
         """Nobody knows who asks: no token came, or one that is not believed."""
         PERMISSION_DENIED: Error._Code.ValueType  # 24
         """Who asks may not do that, be there a stream or not."""
-        FAILED_PRECONDITION: Error._Code.ValueType  # 25
-        """The request conflicts with the current state, as `detail` describes. The Streams service does not use this code."""
+        SUBSCRIPTION: Error._Code.ValueType  # 25
+        """The request conflicts with a subscription's current state, as `detail` describes (subscriptions.proto)."""
 
     class Code(_Code, metaclass=_CodeEnumTypeWrapper): ...
     CODE_UNSPECIFIED: Error.Code.ValueType  # 0
@@ -983,8 +983,8 @@ class Error(_message.Message):
     """Nobody knows who asks: no token came, or one that is not believed."""
     PERMISSION_DENIED: Error.Code.ValueType  # 24
     """Who asks may not do that, be there a stream or not."""
-    FAILED_PRECONDITION: Error.Code.ValueType  # 25
-    """The request conflicts with the current state, as `detail` describes. The Streams service does not use this code."""
+    SUBSCRIPTION: Error.Code.ValueType  # 25
+    """The request conflicts with a subscription's current state, as `detail` describes (subscriptions.proto)."""
 
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int

@@ -169,7 +169,7 @@ _ERRORS: Mapping["pb.Error.Code.ValueType", _Make] = {
     pb.Error.OUTCOME_UNKNOWN: lambda e: errors.OutcomeUnknownError(e.message),
     pb.Error.UNAUTHENTICATED: lambda e: errors.AuthenticationError(e.message),
     pb.Error.PERMISSION_DENIED: lambda e: errors.PermissionDeniedError(e.message),
-    pb.Error.FAILED_PRECONDITION: lambda e: DurableStreamError(e.message),
+    pb.Error.SUBSCRIPTION: lambda e: errors.SubscriptionError(e.message),
 }
 
 
@@ -186,8 +186,7 @@ def decode_error(found: pb.Error) -> DurableStreamError:
         detail.holder if detail.HasField("holder") else None,
         detail.generation if detail.HasField("generation") else None,
     )
-    is_conflict = found.code == pb.Error.FAILED_PRECONDITION
-    return rejection.to_error(errors.SubscriptionError(found.message) if is_conflict else error)
+    return rejection.to_error(error)
 
 
 def _decode_code(found: pb.Error) -> DurableStreamError:

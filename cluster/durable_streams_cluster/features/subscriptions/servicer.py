@@ -29,7 +29,7 @@ _GENERAL_CODES: Mapping[str, "Error.Code.ValueType"] = {
     "SUBSCRIPTION_NOT_FOUND": Error.NOT_FOUND,
     "SUBSCRIPTION_ALREADY_EXISTS": Error.CONFIG_MISMATCH,
 }
-"""The ``Error`` code, and thus the gRPC status, of each rejection. Every other one is FAILED_PRECONDITION."""
+"""The ``Error`` code, and thus the gRPC status, of each rejection. Every other one is SUBSCRIPTION."""
 
 _Method = Callable[[Principal, Any], Awaitable[Message]]
 
@@ -137,7 +137,7 @@ async def _handle(method: _Method, caller: Caller, request: Message) -> Message:
             validation.check_size("request", size, validation.MAX_REQUEST_BYTES)
         return await method(principal, request)
     except SubscriptionError as rejection:
-        error = Error(code=_GENERAL_CODES.get(rejection.code, Error.FAILED_PRECONDITION), message=str(rejection))
+        error = Error(code=_GENERAL_CODES.get(rejection.code, Error.SUBSCRIPTION), message=str(rejection))
         code = pb.SubscriptionError.Code.Value(rejection.code)
         error.detail.Pack(pb.SubscriptionError(code=code, holder=rejection.holder, generation=rejection.generation))
         raise Failed(error) from None
