@@ -1,6 +1,5 @@
 """A client of a cluster: channels to its nodes, and handles to its streams."""
 
-import importlib
 from collections.abc import AsyncIterator, Sequence
 from types import TracebackType
 from typing import Self
@@ -149,20 +148,19 @@ def _transport(
     if not found:
         raise ValueError("the target names no node: write HOST:PORT of its --grpc listener, or a URL")
     urls = [each for each in found if each.startswith(("http://", "https://"))]
-    # Loaded by name, so that what one of them needs is not needed by the other.
+    # Each transport is imported on demand: httpx is optional, and grpc is slow to import.
     if not urls:
         if headers is not None:
             raise ValueError("headers are of HTTP: over gRPC there are token and tls")
-        over_grpc = importlib.import_module("durable_streams_client.transport.grpc.transport")
-        transport: Transport = over_grpc.GrpcTransport(found, token, tls)
-        return transport
+        from durable_streams_client.transport.grpc.transport import GrpcTransport
+
+        return GrpcTransport(found, token, tls)
     if len(found) > 1:
         raise ValueError("a URL is the only target")
     try:
-        over_http = importlib.import_module("durable_streams_client.transport.http.transport")
+        from durable_streams_client.transport.http.transport import HttpTransport
     except ModuleNotFoundError as error:
         if error.name != "httpx":
             raise
         raise ValueError(f"a URL needs httpx: pip install 'durable-streams-cluster[http]' ({error})") from error
-    made: Transport = over_http.HttpTransport(urls[0], token, headers, tls)
-    return made
+    return HttpTransport(urls[0], token, headers, tls)

@@ -297,7 +297,7 @@ class ClientClosedError(DurableStreamError):
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """Why a subscription rejected a request. ``SubscriptionError`` in subscriptions.proto documents the fields."""
+    """A subscription's rejection of a request. See ``SubscriptionError`` in subscriptions.proto."""
 
     code: str
     message: str

@@ -1,6 +1,6 @@
-"""An event loop in a thread of its own, for programs without one (``sync``).
+"""The blocking API, for programs without an event loop.
 
-The same for programs without an event loop: a thread has one, and each call waits for what it does there.
+::
 
     from durable_streams_client.sync import Client
 
@@ -9,7 +9,8 @@ The same for programs without an event loop: a thread has one, and each call wai
         chat.create(content_type="application/json")
         chat.append({"say": "hi"})
 
-The names are those of ``durable_streams_client``, and so are the arguments; a client may be used by several threads.
+Names and arguments are those of the asyncio API. Each client runs an event loop in a background thread, and several
+threads may share a client.
 """
 
 import asyncio
@@ -45,28 +46,31 @@ from durable_streams_client.types import (
     Token,
 )
 
+__all__ = ["Client", "DurableStreamError", "Follower", "Producer", "Stream", "Subscription", "Worker"]
+
 T = TypeVar("T")
 
 
-class Loop:
-    """An event loop in a thread of its own, from the first call on."""
+class LoopThread:
+    """An event loop in a background thread, which starts with the first call."""
 
     def __init__(self) -> None:
-        self._process = os.getpid()
+        self._pid = os.getpid()
         self._lock = threading.Lock()
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._running: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
         self._thread: threading.Thread | None = None
+        """Unlike ``_running``, this stays set during ``close``, which runs callbacks on the thread."""
         self._closed = False
-        self._promised: set[Future[Any]] = set()
+        self._tracked: set[Future[Any]] = set()
 
-    def promise(self, future: "Future[Any]") -> None:
-        """Somebody may wait for it: it is settled at the end, too. Called on the loop."""
-        self._promised.add(future)
-        future.add_done_callback(self._promised.discard)
+    def track(self, future: "Future[Any]") -> None:
+        """Fail ``future`` if it is still pending when the loop closes. Must be called on the loop."""
+        self._tracked.add(future)
+        future.add_done_callback(self._tracked.discard)
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Do it there, and wait for it; an interrupt here ends it there."""
-        future = self.begin(coroutine)
+        """Run a coroutine on the loop and return its result. An interrupt of the caller cancels it."""
+        future = self.submit(coroutine)
         try:
             return self.wait(future)
         except BaseException:
@@ -74,71 +78,68 @@ class Loop:
             raise
 
     def wait(self, future: "Future[T]") -> T:
-        """What comes out of something that was begun; an interrupt here changes nothing there."""
+        """Return the result of a submitted coroutine. An interrupt of the caller leaves it running."""
         try:
             return future.result()
         except CancelledError:
             raise ClientClosedError("this client was closed meanwhile") from None
 
     def call(self, function: Callable[[], T]) -> T:
-        """The same of something that does not wait; at once, where this is that thread."""
+        """Call a function on the loop's thread, directly if that is the current thread."""
 
-        async def go() -> T:
+        async def invoke() -> T:
             return function()
 
-        return function() if threading.current_thread() is self._thread else self.run(go())
+        return function() if threading.current_thread() is self._thread else self.run(invoke())
 
-    def begin(self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
-        """Do it there; somebody will wait for it."""
+    def submit(self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
+        """Schedule a coroutine on the loop. The loop's own thread must not do this: waiting would deadlock it."""
         if threading.current_thread() is self._thread:
             coroutine.close()
             raise RuntimeError("a callback of an acknowledgement must not wait: hand what follows to another thread")
-        if self._process != os.getpid():
+        if self._pid != os.getpid():
             coroutine.close()
             raise ClientClosedError(f"this client was made in another process; {ONE_CLIENT_PER_LOOP}")
         with self._lock:
             if self._closed:
                 coroutine.close()
                 raise ClientClosedError("this client was closed")
-            if self._loop is None:
-                self._loop = asyncio.new_event_loop()
-                # A daemon: a program that forgets to close ends all the same.
-                self._thread = threading.Thread(target=self._loop.run_forever, name="durable-streams", daemon=True)
-                self._thread.start()
+            if self._running is None:
+                loop = asyncio.new_event_loop()
+                # A daemon thread, so that a program that forgets to close its client still exits.
+                thread = threading.Thread(target=loop.run_forever, name="durable-streams", daemon=True)
+                self._running, self._thread = (loop, thread), thread
+                thread.start()
                 atexit.register(self.close)
-            return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+            return asyncio.run_coroutine_threadsafe(coroutine, self._running[0])
 
     def close(self) -> None:
-        """End the thread, and whatever waits for it."""
-        if self._process != os.getpid():
-            return  # Of the other process.
+        """Cancel all tasks, stop the thread and fail the tracked futures."""
+        if self._pid != os.getpid():
+            return  # The thread belongs to the parent process.
         with self._lock:
             self._closed = True
-            loop, self._loop = self._loop, None
-        if loop is None:
+            running, self._running = self._running, None
+        if running is None:
             return
+        loop, thread = running
         atexit.unregister(self.close)
-        assert self._thread is not None
         with contextlib.suppress(CancelledError):
-            asyncio.run_coroutine_threadsafe(_end_all(), loop).result()
+            asyncio.run_coroutine_threadsafe(_cancel_all_tasks(), loop).result()
         loop.call_soon_threadsafe(loop.stop)
-        self._thread.join()
+        thread.join()
         loop.close()
-        for future in tuple(self._promised):
+        for future in tuple(self._tracked):
             future.set_exception(ClientClosedError("this client was closed; it may or may not have happened"))
 
 
-async def _end_all() -> None:
-    """Call off everything that is done on this loop, and wait until it is over."""
+async def _cancel_all_tasks() -> None:
     others = asyncio.all_tasks() - {asyncio.current_task()}
     for task in others:
         task.cancel()
     if others:
         await asyncio.wait(others)
     await asyncio.get_running_loop().shutdown_asyncgens()
-
-
-__all__ = ["Client", "DurableStreamError", "Follower", "Producer", "Stream", "Subscription", "Worker"]
 
 
 class Client:
@@ -154,7 +155,7 @@ class Client:
         timeout_s: float = 30.0,
     ) -> None:
         self._inner = client.Client(target, token=token, headers=headers, tls=tls, timeout_s=timeout_s)
-        self._loop = Loop()
+        self._loop = LoopThread()
 
     def stream(self, path: str, *, content_type: str | None = None) -> "Stream":
         """See ``durable_streams_client.Client.stream``."""
@@ -198,7 +199,7 @@ class Client:
 class Stream:
     """See ``durable_streams_client.Stream``."""
 
-    def __init__(self, loop: Loop, inner: stream.Stream) -> None:
+    def __init__(self, loop: LoopThread, inner: stream.Stream) -> None:
         self.loop, self.inner = loop, inner
 
     @property
@@ -258,7 +259,7 @@ class Stream:
 class Follower:
     """See ``durable_streams_client.Follower``."""
 
-    def __init__(self, loop: Loop, inner: consumer.Follower) -> None:
+    def __init__(self, loop: LoopThread, inner: consumer.Follower) -> None:
         self._loop, self._inner = loop, inner
         self._coming: Future[Page | None] | None = None
         """The next page: after an interrupt it is still on its way, or here, and whoever iterates next gets it."""
@@ -293,7 +294,7 @@ class Follower:
         is_left = self._coming is not None
         if self._coming is None:
             self._before = self._inner.offset
-            self._coming = self._loop.begin(_next(aiter(self._inner)))
+            self._coming = self._loop.submit(_next(aiter(self._inner)))
         coming = self._coming
         try:
             page = self._loop.wait(coming)
@@ -341,7 +342,7 @@ class Follower:
 class Producer:
     """See ``durable_streams_client.Producer``."""
 
-    def __init__(self, loop: Loop, inner: producer.Producer) -> None:
+    def __init__(self, loop: LoopThread, inner: producer.Producer) -> None:
         self._loop, self._inner = loop, inner
 
     @property
@@ -369,7 +370,7 @@ class Producer:
                 acknowledged.set_result(ack.result())
 
         (await self._inner.append(record)).add_done_callback(told)
-        self._loop.promise(acknowledged)
+        self._loop.track(acknowledged)
 
     def flush(self) -> None:
         """See ``durable_streams_client.Producer.flush``."""
@@ -395,7 +396,7 @@ class Producer:
 class Subscription:
     """See ``durable_streams_client.Subscription``."""
 
-    def __init__(self, loop: Loop, inner: subscription.Subscription) -> None:
+    def __init__(self, loop: LoopThread, inner: subscription.Subscription) -> None:
         self._loop, self._inner = loop, inner
 
     @property
@@ -435,7 +436,7 @@ class Subscription:
 class Claim:
     """See ``durable_streams_client.Claim``."""
 
-    def __init__(self, loop: Loop, inner: claim.Claim) -> None:
+    def __init__(self, loop: LoopThread, inner: claim.Claim) -> None:
         self._loop, self._inner = loop, inner
         self.generation, self.streams, self.lease_s = inner.generation, inner.streams, inner.lease_s
 
@@ -451,7 +452,7 @@ class Claim:
 class Worker:
     """See ``durable_streams_client.Worker``."""
 
-    def __init__(self, loop: Loop, inner: worker.Worker) -> None:
+    def __init__(self, loop: LoopThread, inner: worker.Worker) -> None:
         self._loop, self._inner = loop, inner
 
     def __iter__(self) -> Iterator[Work]:

@@ -82,7 +82,7 @@ def test_an_interrupt_loses_no_page(server: Server) -> None:
         page = next(iter(follower))
         assert page.data == b"first"
         assert follower.offset == page.next_offset
-        follower._coming = follower._loop.begin(_next(aiter(follower._inner)))  # An interrupt left it.
+        follower._coming = follower._loop.submit(_next(aiter(follower._inner)))  # An interrupt left it.
         follower.close()
         stream.append(b"second")
         assert next(iter(follower)).data == b"second"
@@ -128,7 +128,7 @@ def test_closing_it_ends_what_other_threads_wait_for() -> None:
 
     asking = threading.Thread(target=ask)
     asking.start()
-    while client._loop._loop is None or not asyncio.all_tasks(client._loop._loop):
+    while client._loop._running is None or not asyncio.all_tasks(client._loop._running[0]):
         pass
     client.close()
     asking.join(20)

@@ -49,7 +49,7 @@ PURE_DEFINITIONS = {
     f"{CLIENT}.streams.producer": "ProducerLimits Accumulator",
     f"{CLIENT}.transport.grpc.codec": "create append write written created head listed page decode_error",
     f"{CLIENT}.transport.grpc.routing": "Routes",
-    f"{CLIENT}.transport.grpc.writer": "parent",
+    f"{CLIENT}.transport.grpc.writer": "current_traceparent",
 }
 
 # Modules that only declare types or constants. Pure code may import them, as it may import generated messages.

@@ -1,1 +1,11 @@
-"""The admin package."""
+"""Cluster administration over gRPC.
+
+- ``client``: ``Admin``, for status, membership changes and checkpoints.
+- ``backup``: backups to a directory or an S3 bucket.
+
+Depends on ``transport`` and the packages below it.
+"""
+
+from durable_streams_client.admin.client import Admin, AdminError
+
+__all__ = ["Admin", "AdminError"]

@@ -1,6 +1,7 @@
-"""What events make of the rows that are there, before any of it is shown. Pure.
+"""Applies State events to rows, without I/O.
 
-Rows without a stream: what events make of them, one after the other. Pure.
+``Fold`` stages the changes of a page for ``StreamDB``, validated against a schema. ``MaterializedState`` is a
+standalone map of the latest values, without a schema or a stream.
 """
 
 from collections.abc import Callable, Iterable, Mapping

@@ -21,7 +21,7 @@ from durable_streams_client.state.events import Message
 from durable_streams_client.state.rows import Listener, Watch
 from durable_streams_client.state.rows import Rows as InnerRows
 from durable_streams_client.state.schema import Collection, StateSchema
-from durable_streams_client.sync import Loop
+from durable_streams_client.sync import LoopThread
 
 __all__ = ["Rows", "StreamDB"]
 
@@ -31,7 +31,7 @@ T = TypeVar("T")
 class Rows(Mapping[str, T], Generic[T]):
     """See ``durable_streams_client.state.Rows``."""
 
-    def __init__(self, loop: Loop, inner: InnerRows[T]) -> None:
+    def __init__(self, loop: LoopThread, inner: InnerRows[T]) -> None:
         self._loop, self._inner = loop, inner
 
     def __getitem__(self, key: str) -> T:
@@ -100,7 +100,7 @@ class StreamDB:
         self.close()
 
 
-def _there(loop: Loop, begin: Callable[[], Watch]) -> Watch:
+def _there(loop: LoopThread, begin: Callable[[], Watch]) -> Watch:
     """Something that begins and ends in the thread of the rows."""
     watch = loop.call(begin)
     return Watch(lambda: loop.call(watch.close))

@@ -1,1 +1,8 @@
-"""The streams package."""
+"""Stream handles and the readers and writers that they create.
+
+- ``stream``: ``Stream``, the handle.
+- ``producer``: ``Producer``, for batched, idempotent appends.
+- ``consumer``: ``Follower``, a tailing reader that resumes after failures, and its offset stores.
+
+Depends on ``transport`` and the packages below it.
+"""

@@ -1,6 +1,6 @@
-"""Which records leave together. Pure: time is an argument.
+"""The idempotent producer: appends records exactly once and in order (PROTOCOL 5.2.1).
 
-Appends many records, each exactly once, in order (PROTOCOL 5.2.1): batches with numbers, several under way.
+``Accumulator`` collects records into a batch. ``Producer`` numbers the batches and keeps several in flight.
 """
 
 import asyncio
@@ -19,6 +19,15 @@ from durable_streams_client.errors import (
 )
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import AppendRequest, AppendResult, ProducerBatch, is_json
+
+if TYPE_CHECKING:
+    from durable_streams_client.streams.stream import Stream
+
+RECORD_COST = 128
+"""The bookkeeping bytes charged for each unacknowledged record, in addition to its size."""
+
+Acknowledgement = asyncio.Future[AppendResult]
+"""Resolves to the result of a record's batch once the batch is committed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,16 +56,12 @@ class ProducerLimits:
             raise ValueError("linger_s must not be less than 0")
 
 
-RECORD_COST = 128
-"""Bytes that a record takes beside its own, until it is acknowledged."""
-
-
 class Accumulator:
-    """Records that wait to leave, in their order."""
+    """The records of the next batch, in order. Time is an argument, so it performs no I/O."""
 
     def __init__(self, limits: ProducerLimits) -> None:
         self._limits = limits
-        self._most_bytes, self._most_records = limits.batch_bytes, limits.batch_records
+        self._max_bytes, self._max_records = limits.batch_bytes, limits.batch_records
         self._records: list[bytes] = []
         self._bytes = 0
         self._since_s = 0.0
@@ -65,37 +70,30 @@ class Accumulator:
         return len(self._records)
 
     def fits(self, size: int) -> bool:
-        """Whether a record of ``size`` bytes may be in the batch that gathers."""
+        """Return whether a record of ``size`` bytes fits. Any record fits into an empty batch."""
         records = self._records
-        within = self._bytes + size < self._most_bytes and len(records) < self._most_records
+        within = self._bytes + size < self._max_bytes and len(records) < self._max_records
         return within or not records
 
     def add(self, record: bytes, now_s: float) -> None:
-        """One more, which fits."""
+        """Add a record that fits."""
         if not self._records:
             self._since_s = now_s
         self._records.append(record)
         self._bytes += len(record) + 1
 
     def is_full(self) -> bool:
-        """Whether nothing more fits."""
-        return self._bytes >= self._most_bytes or len(self._records) >= self._most_records
+        """Return whether the batch has reached a limit."""
+        return self._bytes >= self._max_bytes or len(self._records) >= self._max_records
 
-    def waits_s(self, now_s: float) -> float:
-        """How long (seconds) it may yet wait for others."""
+    def linger_left_s(self, now_s: float) -> float:
+        """Return the remaining linger time in seconds."""
         return max(0.0, self._since_s + self._limits.linger_s - now_s)
 
     def take(self) -> list[bytes]:
-        """All of them."""
+        """Remove and return all records."""
         records, self._records, self._bytes = self._records, [], 0
         return records
-
-
-if TYPE_CHECKING:
-    from durable_streams_client.streams.stream import Stream
-
-Acknowledgement = asyncio.Future[AppendResult]
-"""Of one record: where the batch that it is in ends, once that is stored."""
 
 
 class _Batch:
@@ -152,12 +150,12 @@ class Producer:
         self._is_fresh = is_fresh
         self._auto_claim = auto_claim
         self._limits = limits
-        self._gathering = Accumulator(limits)
+        self._accumulator = Accumulator(limits)
         self._acks: list[Acknowledgement] = []
         """Of the records that gather."""
         self._unacknowledged: deque[_Batch] = deque()
         """In the order of their numbers; those that were not sent yet are last."""
-        self._under_way = 0
+        self._in_flight = 0
         self._gap = False
         """A batch is missing: until it is stored, whatever is sent behind it would be refused."""
         self._seq = 0
@@ -192,16 +190,16 @@ class Producer:
             self._changed.clear()
             await self._changed.wait()
         self._check()
-        gathering = self._gathering
-        if not gathering.fits(size):
+        accumulator = self._accumulator
+        if not accumulator.fits(size):
             self._cut()
             self._check()
         loop = asyncio.get_running_loop()
         ack: Acknowledgement = loop.create_future()
-        gathering.add(data, loop.time())
+        accumulator.add(data, loop.time())
         self._acks.append(ack)
         self._buffered += cost
-        if gathering.is_full():
+        if accumulator.is_full():
             self._cut()
         elif self._timer is None:
             self._leave_soon()
@@ -272,13 +270,13 @@ class Producer:
     @property
     def _may_send(self) -> bool:
         """Whether another batch may leave now."""
-        return not self._gap and self._under_way < (self._limits.in_flight if self._has_stored else 1)
+        return not self._gap and self._in_flight < (self._limits.in_flight if self._has_stored else 1)
 
     def _leave_soon(self) -> None:
         """Let what gathers leave once it has waited for as long as it may, and others are out of the way."""
-        if self._timer is None and self._gathering and self._may_send:
+        if self._timer is None and self._accumulator and self._may_send:
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(self._gathering.waits_s(loop.time()), self._on_timer)
+            self._timer = loop.call_later(self._accumulator.linger_left_s(loop.time()), self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -290,9 +288,9 @@ class Producer:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if not self._gathering or self._failure is not None:
+        if not self._accumulator or self._failure is not None:
             return
-        records, acks, self._acks = self._gathering.take(), self._acks, []
+        records, acks, self._acks = self._accumulator.take(), self._acks, []
         assert self._stream.content_type is not None
         body = b"[" + b",".join(records) + b"]" if is_json(self._stream.content_type) else b"".join(records)
         cost = sum(map(len, records)) + RECORD_COST * len(records)
@@ -315,17 +313,17 @@ class Producer:
         try:
             sent = self._session.transport.begin_append(request, self._limits.delivery_timeout_s)
         except Exception as error:
-            self._fail(_told(error))
+            self._fail(_as_stream_error(error))
             return
         batch.is_sent, batch.waits = True, False
-        self._under_way += 1
+        self._in_flight += 1
         sent.add_done_callback(lambda done: self._answered(batch, done))
 
     # -------------------------------------------------------------------------------------------------------- outcomes
 
     def _answered(self, batch: _Batch, done: "asyncio.Future[AppendResult]") -> None:
         error = ClientClosedError("it was called off") if done.cancelled() else done.exception()
-        self._under_way -= 1
+        self._in_flight -= 1
         if self._failure is not None:
             return
         if error is None:
@@ -338,7 +336,7 @@ class Producer:
             else:
                 self._claim(error.epoch + 1)
         else:
-            self._fail(_told(error), batch)
+            self._fail(_as_stream_error(error), batch)
 
     def _waits_for_another(self, batch: _Batch, expected: int) -> bool:
         """Whether a batch before this one is yet to be stored: it was refused for a moment, and is sent again."""
@@ -408,7 +406,7 @@ class Producer:
         ]
         waiting += [(ack, error) for ack in self._acks]
         self._unacknowledged.clear()
-        self._gathering.take()
+        self._accumulator.take()
         self._acks, self._buffered = [], 0
         for ack, told in waiting:
             if not ack.done():
@@ -417,7 +415,7 @@ class Producer:
         self._changed.set()
 
 
-def _told(error: BaseException) -> DurableStreamError:
+def _as_stream_error(error: BaseException) -> DurableStreamError:
     """What is told of it."""
     if isinstance(error, DurableStreamError):
         return error

@@ -31,10 +31,10 @@ from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, CallOptions, Offset, Page
 
 ACK_INTERVAL_S = 1.0
-"""How often a busy worker acknowledges its progress. About this much work is repeated after a crash."""
+"""The interval between a busy worker's acknowledgements. About this much work is repeated after a crash."""
 HEARTBEATS_PER_LEASE = 3
 POLL_INTERVAL_S = 30.0
-"""How often an idle worker checks for work without a wake event."""
+"""The interval at which an idle worker checks for work without a wake event."""
 
 log = logging.getLogger(__name__)
 

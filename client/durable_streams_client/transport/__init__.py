@@ -1,1 +1,8 @@
-"""The transport package."""
+"""How the SDK reaches a cluster.
+
+- ``base``: the ``Transport`` interface, which ``grpc`` and ``http`` implement.
+- ``session``: the transport and default timeout that a client shares with its handles.
+- ``tls``: TLS settings.
+
+Depends on ``_internal``, ``errors``, ``types`` and the generated protobuf code.
+"""

@@ -1,1 +1,8 @@
-"""The grpc package."""
+"""The gRPC transport.
+
+- ``transport``: channels, reads and retries.
+- ``writer``: pipelined writes on one ``Write`` stream.
+- ``subscriptions``: the ``Subscriptions`` service.
+- ``routing``: node discovery and node selection.
+- ``codec``: protobuf conversion and error mapping.
+"""

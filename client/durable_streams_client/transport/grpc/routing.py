@@ -1,9 +1,9 @@
-"""Which node to ask next. Pure: time is an argument.
+"""Node selection and discovery.
 
-Finds the other nodes of a cluster, and who leads, from what one of them tells.
+``Routes`` chooses the node for each call. ``NodeDiscovery`` adds the cluster's other nodes and tracks the leader.
 
-What a node calls itself may be something else on this machine, another cluster perhaps: an address that somebody told
-is asked first, over a call of its own, whether it is that node of that cluster.
+An advertised address may lead somewhere else from this machine, even to another cluster. Discovery therefore calls each
+new address and uses it only if the expected node of the expected cluster responds.
 """
 
 import asyncio
@@ -17,8 +17,24 @@ from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import UnavailableError
 from durable_streams_proto.v1 import streams_pb2 as pb
 
+if TYPE_CHECKING:
+    from durable_streams_proto.v1.streams_pb2_grpc import StreamsAsyncStub
+
 AVOIDED_S = 3.0
-"""A node that failed is not asked for so long, if there is another one."""
+"""The time for which a failed node is skipped, if there is another one."""
+DISCOVERY_DELAY_S = 0.5
+"""The delay before discovery starts, so that short-lived clients skip it."""
+PROBE_TIMEOUT_S = 2.5
+"""The timeout of one identity probe."""
+PROBE_INTERVAL_S = 60.0
+"""The minimum time between two probes of one address."""
+MAX_PROBES = 16
+"""The maximum number of probes in that interval. A cluster has fewer nodes."""
+
+Stub = Callable[[str], "StreamsAsyncStub"]
+"""Returns the stub of a node, given its target."""
+Metadata = Callable[[], tuple[tuple[str, str], ...]]
+"""Returns the metadata for one call."""
 
 
 class Routes:
@@ -66,25 +82,8 @@ class Routes:
         self._failed.pop(target, None)
 
 
-if TYPE_CHECKING:
-    from durable_streams_proto.v1.streams_pb2_grpc import StreamsAsyncStub
-
-BEGIN_S = 0.5
-"""A client that lives no longer asks for nothing of this."""
-ANSWER_S = 2.5
-"""Whoever is asked who it is has so long."""
-AGAIN_S = 60.0
-"""Whoever was another one than was told is asked again after so long."""
-MOST = 16
-"""So many are asked who they are within that time; a cluster has fewer nodes."""
-
-Stub = Callable[[str], "StreamsAsyncStub"]
-Metadata = Callable[[], tuple[tuple[str, str], ...]]
-"""Asked for each call."""
-
-
-class Finder:
-    """Keeps the routes of one client up to date."""
+class NodeDiscovery:
+    """Watches the cluster topology and keeps a client's routes up to date."""
 
     def __init__(
         self, named: Sequence[str], routes: Routes, stub: Stub, metadata: Metadata, on_leader: Callable[[str], None]
@@ -127,7 +126,7 @@ class Finder:
     async def _run(self) -> None:
         now = asyncio.get_running_loop().time
         backoff = Backoff(SystemRandom().random)
-        await asyncio.sleep(BEGIN_S)
+        await asyncio.sleep(DISCOVERY_DELAY_S)
         while True:
             target = self._routes.choose(now())
             try:
@@ -160,10 +159,10 @@ class Finder:
         told = [node.target for node in reply.nodes if self._is_news(node)]
         # Those that were named first: a node that is reached so is not dialed by another name, too.
         for each in unknown:
-            self._ask(each)
+            self._probe(each, reply)
         if not any(each in self._asking for each in unknown):
             for each in told:
-                self._ask(each)
+                self._probe(each, reply)
         self._follow_leader()
 
     def _is_news(self, node: pb.Node) -> bool:
@@ -182,21 +181,23 @@ class Finder:
             self._on_leader(leader)
         self._routes.leader = leader
 
-    def _ask(self, target: str) -> None:
+    def _probe(self, target: str, topology: pb.NodesReply) -> None:
         now = asyncio.get_running_loop().time()
-        self._asked = {each: asked_s for each, asked_s in self._asked.items() if now - asked_s < AGAIN_S}
-        if target in self._asked or len(self._asked) >= MOST:
+        self._asked = {each: asked_s for each, asked_s in self._asked.items() if now - asked_s < PROBE_INTERVAL_S}
+        if target in self._asked or len(self._asked) >= MAX_PROBES:
             return
         self._asked[target] = now
-        self._asking[target] = asyncio.get_running_loop().create_task(self._learn(target), name="durable-streams-node")
+        self._asking[target] = asyncio.get_running_loop().create_task(
+            self._identify(target, topology), name="durable-streams-node"
+        )
 
-    async def _learn(self, target: str) -> None:
-        """Ask a target who it is, and what it knows."""
+    async def _identify(self, target: str, topology: pb.NodesReply) -> None:
+        """Check which node responds at a target, and use the target if it is the advertised one."""
         reply: object = None
         try:
             call = self._stub(target).Nodes(pb.NodesRequest(), metadata=self._metadata())
             try:
-                async with asyncio.timeout(ANSWER_S):
+                async with asyncio.timeout(PROBE_TIMEOUT_S):
                     reply = await call.read()
             finally:
                 call.cancel()
@@ -204,9 +205,9 @@ class Finder:
             pass
         finally:
             del self._asking[target]
-        assert self._last is not None
+        topology = self._last or topology  # A newer one may have arrived during the call.
         if isinstance(reply, pb.NodesReply) and reply.cluster == self._cluster:
-            expected = {node.target: node.name for node in self._last.nodes}
+            expected = {node.target: node.name for node in topology.nodes}
             if target in self._named or expected.get(target) == reply.node:
                 self._believe(target, reply)
-        self._told(self._targets[self._last.node], self._last)
+        self._told(self._targets[topology.node], topology)

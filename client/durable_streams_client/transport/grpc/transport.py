@@ -14,7 +14,7 @@ from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import failure_of
-from durable_streams_client.transport.grpc.routing import Finder, Metadata, Routes
+from durable_streams_client.transport.grpc.routing import Metadata, NodeDiscovery, Routes
 from durable_streams_client.transport.grpc.subscriptions import GrpcSubscriptions
 from durable_streams_client.transport.grpc.writer import Writer
 from durable_streams_client.transport.tls import Tls
@@ -96,7 +96,7 @@ class GrpcTransport:
         self._former: list[grpc.aio.Channel] = []
         """Made before the files of ``tls`` changed: there may be calls on them."""
         self._writer = Writer(self._routes, self._stub, self._metadata, waits_for_room=waits_for_room)
-        self._finder = Finder(targets, self._routes, self._stub, self._metadata, self._writer.lead)
+        self._discovery = NodeDiscovery(targets, self._routes, self._stub, self._metadata, self._writer.lead)
         self._closed = asyncio.Event()
         self.subscriptions = GrpcSubscriptions(self._channel, self._invoke)
 
@@ -226,7 +226,7 @@ class GrpcTransport:
             else:
                 channel = grpc.aio.insecure_channel(target, options=OPTIONS)
             self._channels[target] = channel
-            self._finder.start()
+            self._discovery.start()
         return channel
 
     async def renew(self) -> bool:
@@ -248,7 +248,7 @@ class GrpcTransport:
         """See ``Transport``."""
         self._closed.set()
         await self._writer.aclose()
-        await self._finder.aclose()
+        await self._discovery.aclose()
         channels, self._channels, self._former = [*self._former, *self._channels.values()], {}, []
         for channel in channels:
             await channel.close()

@@ -1,19 +1,16 @@
-"""Of which trace a call is part, if the program that calls has any.
+"""Pipelined writes on one ``Write`` stream to one node at a time.
 
-Writes to a cluster, on one call to one node at a time: batches out, replies in, and what is open sent again.
-
-An operation is open until it has an outcome. When a call breaks, those of it that may happen twice without harm, and
-those that never left, go out again in their order on the next call; of others nobody knows, and they fail.
+An operation is open until it has an outcome. When a stream breaks, the operations that are idempotent or were never
+sent go out again, in order, on the next stream. The others fail with ``OutcomeUnknownError``.
 """
 
 import asyncio
 import contextlib
 import sys
 from collections import deque
-from collections.abc import Callable
 from dataclasses import replace
 from random import SystemRandom
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 
@@ -22,28 +19,11 @@ from durable_streams_client._internal.retry import Backoff, may_end_in_time
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import failure_of
-from durable_streams_client.transport.grpc.routing import Metadata, Routes
+from durable_streams_client.transport.grpc.routing import Metadata, Routes, Stub
 from durable_streams_client.types import AppendRequest, AppendResult, CreateRequest, CreateResult, DeleteRequest
 from durable_streams_proto.v1 import streams_pb2 as pb
 
-
-def parent() -> str:
-    """``traceparent`` (W3C Trace Context) of the span in which this is called; empty: there is none that is kept.
-
-    A program that makes spans has loaded OpenTelemetry: it is not loaded for this.
-    """
-    trace = sys.modules.get("opentelemetry.trace")
-    if trace is None:
-        return ""
-    span = trace.get_current_span().get_span_context()
-    return f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}" if span.trace_flags.sampled else ""
-
-
-if TYPE_CHECKING:
-    from durable_streams_proto.v1.streams_pb2_grpc import StreamsAsyncStub
-
 Request = AppendRequest | CreateRequest | DeleteRequest
-_Call = "grpc.aio.StreamStreamCall[pb.WriteRequests, pb.WriteReplies]"
 
 MOST_BYTES = "ds-max-append-bytes"
 """The server's metadata that says how large an append may be."""
@@ -76,7 +56,7 @@ class _Open:
             raise errors.BadRequestError(f"path is longer than {MOST_PATH} characters", "path", "path_too_long")
         self.number, self.timer = number, timer
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self.wire = codec.write(number, request, parent())
+        self.wire = codec.write(number, request, current_traceparent())
         self.size = OVERHEAD_BYTES + (len(request.body) if not isinstance(request, DeleteRequest) else 0)
         self.may_repeat = not isinstance(request, AppendRequest) or request.is_idempotent
         """Whether it may happen twice without harm."""
@@ -96,7 +76,7 @@ class Writer:
     def __init__(
         self,
         routes: Routes,
-        stub: Callable[[str], "StreamsAsyncStub"],
+        stub: Stub,
         metadata: Metadata,
         *,
         waits_for_room: bool = True,
@@ -397,3 +377,15 @@ class Writer:
             else:
                 self._give_up(operation, f"the connection broke: {self._trouble}", errors.UnavailableError)
         self._unsent = deque(each for each in self._open.values() if not each.waits)
+
+
+def current_traceparent() -> str:
+    """Return the W3C ``traceparent`` of the current span, or an empty string if there is no sampled span.
+
+    This never imports OpenTelemetry: a program that creates spans has already done so.
+    """
+    trace = sys.modules.get("opentelemetry.trace")
+    if trace is None:
+        return ""
+    span = trace.get_current_span().get_span_context()
+    return f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}" if span.trace_flags.sampled else ""

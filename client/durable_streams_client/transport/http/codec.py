@@ -24,7 +24,7 @@ _VALUE = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
 _MANAGED_HEADERS = ("content-type", "content-length", "transfer-encoding", "connection", "if-match")
 _TYPE_MISMATCH_PREFIX = "the stream holds "
 _MAX_QUOTED_CHARS = 200
-"""How much of a plain-text error response an exception quotes."""
+"""The maximum length of a plain-text error response that an exception quotes."""
 
 Headers = list[tuple[bytes, bytes]]
 RequestHeaders = Mapping[str, str] | Callable[[], Mapping[str, str]]
@@ -54,6 +54,9 @@ class Answer:
     def closed(self) -> bool:
         """It says that the stream is closed, and ends here (PROTOCOL 4.1)."""
         return self.headers.get("stream-closed", "").lower() == "true"
+
+
+# ------------------------------------------------------------------------------------------------------------- requests
 
 
 def base_of(url: str) -> str:
@@ -143,6 +146,9 @@ def _rfc3339(time_ms: int) -> str:
     except (ValueError, OverflowError, OSError):
         raise errors.BadRequestError("expires_at_ms lies, in UTC, before 1970 or after 9999", "expires_at_ms") from None
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03d}Z"
+
+
+# ------------------------------------------------------------------------------------------------------------ responses
 
 
 def appended(request: types.AppendRequest, answer: Answer) -> types.AppendResult:

@@ -40,11 +40,11 @@ TRIES = 50
 
 T = TypeVar("T")
 Decide = Callable[[Known], tuple[Change | None, T]]
-"""What to write, None: nothing; and what is answered once that is stored. Raises SubscriptionError."""
+"""Returns the change to append, if any, and the result to return once it is committed. May raise SubscriptionError."""
 
 
 class Subscriptions:
-    """Of one node. Every call may raise ``ClusterError``, and SubscriptionError."""
+    """Reads and changes subscriptions. Every method may raise ``ClusterError`` or ``SubscriptionError``."""
 
     def __init__(
         self,

@@ -28,7 +28,7 @@ LOG = f"{RESERVED}signing-keys"
 JSON = "application/json"
 DAY_MS = 24 * 3_600_000
 ROTATION_MS = 90 * DAY_MS
-"""How long one key signs."""
+"""The period for which one key signs."""
 PUBLISH_BEFORE_MS, PUBLISH_AFTER_MS = DAY_MS, 7 * DAY_MS
 
 

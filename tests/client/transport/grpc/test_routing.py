@@ -7,7 +7,14 @@ from typing import Any
 import grpc
 from grpc.aio import AioRpcError, Metadata
 
-from durable_streams_client.transport.grpc.routing import AGAIN_S, ANSWER_S, AVOIDED_S, BEGIN_S, Finder, Routes
+from durable_streams_client.transport.grpc.routing import (
+    AVOIDED_S,
+    DISCOVERY_DELAY_S,
+    PROBE_INTERVAL_S,
+    PROBE_TIMEOUT_S,
+    NodeDiscovery,
+    Routes,
+)
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.client.fake_transport import settle
 from tests.support.virtual_time_node import simulate
@@ -50,7 +57,7 @@ class World:
         self.calls: list[Call] = []
         self.leaders: list[str] = []
         self.routes = Routes(named)
-        self.finder = Finder(named, self.routes, self._stub, tuple, self.leaders.append)
+        self.discovery = NodeDiscovery(named, self.routes, self._stub, tuple, self.leaders.append)
 
     def _stub(self, target: str) -> Any:
         class Stub:
@@ -70,9 +77,9 @@ class World:
 
     async def begin(self) -> Call:
         """The call that goes on and on."""
-        self.finder.start()
-        self.finder.start()
-        await asyncio.sleep(BEGIN_S)
+        self.discovery.start()
+        self.discovery.start()
+        await asyncio.sleep(DISCOVERY_DELAY_S)
         await settle()
         return self.calls[0]
 
@@ -81,7 +88,7 @@ def play(script: Callable[[World], Any], *named: str) -> World:
     async def main() -> World:
         world = World(*named)
         await script(world)
-        await world.finder.aclose()
+        await world.discovery.aclose()
         assert all(call.cancelled for call in world.calls)
         return world
 
@@ -131,7 +138,7 @@ def test_who_is_another_one_here_than_was_told_is_not_used() -> None:
         assert world.routes.choose(0.1) == "db:1", "there is no other"
         # It is asked again, after a while, for that may have been in the midst of a change.
         world.first[THREE["n2"]] = told("n2", "n2", **THREE)
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(PROBE_INTERVAL_S)
         call.says.put_nowait(told("n1", "n3", **THREE))
         call.says.put_nowait(told("n1", "n2", **THREE))
         await settle()
@@ -146,7 +153,7 @@ def test_who_does_not_answer_is_not_waited_for_longer_than_that() -> None:
         call = await world.begin()
         call.says.put_nowait(told("n1", "n2", **THREE))
         await settle()
-        await asyncio.sleep(ANSWER_S)
+        await asyncio.sleep(PROBE_TIMEOUT_S)
         await settle()
         assert all(each.cancelled for each in world.calls[1:])
         assert world.leaders == []
@@ -164,7 +171,7 @@ def test_those_that_were_named_come_before_what_they_call_themselves() -> None:
         await settle()
         # b is asked; then nobody is left but n3, whom nobody named. One that does not answer holds nothing up.
         assert world.asked == ["a:1", "b:1", "down:1"]
-        await asyncio.sleep(ANSWER_S)
+        await asyncio.sleep(PROBE_TIMEOUT_S)
         await settle()
         assert world.asked == ["a:1", "b:1", "down:1", THREE["n3"]]
         assert world.leaders == [THREE["n3"]]
@@ -193,7 +200,7 @@ def test_it_goes_on_elsewhere_and_leaves_old_servers_alone() -> None:
         await asyncio.sleep(AVOIDED_S)
         assert world.asked == ["a:1", "b:1"]
         world.calls[1].says.put_nowait(grpc.StatusCode.UNIMPLEMENTED)
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(PROBE_INTERVAL_S)
         assert world.asked == ["a:1", "b:1"]
 
     play(script, "a:1", "b:1")
@@ -201,7 +208,7 @@ def test_it_goes_on_elsewhere_and_leaves_old_servers_alone() -> None:
 
 def test_who_is_closed_at_once_asks_nothing() -> None:
     async def script(world: World) -> None:
-        world.finder.start()
+        world.discovery.start()
         await settle()
 
     assert play(script, "a:1").asked == []
