@@ -159,7 +159,7 @@ class NodeDisk:
 
 
 class SimDisk:
-    """In place of ``runtime.disk.Disk``: one job after the other, on the loop."""
+    """In place of ``driver.disk_io.Disk``: one job after the other, on the loop."""
 
     def __init__(self, kv: SimKv, loop: asyncio.AbstractEventLoop) -> None:
         self._kv = kv

@@ -50,7 +50,7 @@ class Stream:
 
 
 class Port:
-    """One life's end of the network: in place of ``runtime.peers.Peers``."""
+    """One life's end of the network: in place of ``transport.peers.Peers``."""
 
     def __init__(self, life: "Life", address: Address, identity: Identity, handlers: Handlers) -> None:
         self.life, self.address, self.identity, self.handlers = life, address, identity, handlers
@@ -160,7 +160,7 @@ class Network:
         self._tell(port, port.handlers.on_connected, to, 0.0)
 
     def _objections(self, port: Port, there: Port) -> bool:
-        """Whether one does not believe who the other is (``runtime.greeting``)."""
+        """Whether one does not believe who the other is (``transport.handshake``)."""
         one, other = port.identity, there.identity
         if one.cluster_id != other.cluster_id or not one.cluster_id:
             return True

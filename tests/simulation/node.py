@@ -56,7 +56,7 @@ CHECKS_RESTS = 4
 SPINS = 2000
 """Turns in a tenth of a second: a busy node takes some forty."""
 INTRODUCE_S, CHANGE_S = 2.0, 20.0
-"""As long as ``runtime.peer_asking`` waits for an answer."""
+"""As long as ``transport.rpc_client`` waits for an answer."""
 T = TypeVar("T")
 
 
@@ -151,7 +151,7 @@ class Life:
         self.node.identity = stored
 
     async def run(self) -> None:
-        """As ``node.Node.start`` does."""
+        """As ``server.node.Node.start`` does."""
         node = self.node
         await self.endpoint.transport.start()
         if self._former is None:
@@ -306,7 +306,7 @@ class Life:
         self.node.life = None
 
     async def stop(self) -> None:
-        """SIGTERM: as ``node.Node.stop`` does; not one that came to a process that was paused until all was healed."""
+        """SIGTERM: as ``Node.stop`` does; not one that came to a process that was paused until all was healed."""
         if self.node.world.faults.stopped or not self.serves:
             return
         self.stopping = True

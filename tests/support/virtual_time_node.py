@@ -82,7 +82,7 @@ class SimulatedClock:
 
 
 class SimulatedDisk:
-    """``runtime.disk.Disk`` on the loop itself; ``hold`` keeps syncs back, ``failure`` makes them fail."""
+    """``driver.disk_io.Disk`` on the loop itself; ``hold`` keeps syncs back, ``failure`` makes them fail."""
 
     def __init__(self, kv: "StallingKv", loop: asyncio.AbstractEventLoop) -> None:
         self._kv, self._loop = kv, loop

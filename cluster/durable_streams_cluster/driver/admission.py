@@ -82,11 +82,11 @@ class Admission:
         return Reason.FULL if grows(command) and not self._has_space(command, size) else None
 
     def disk_pressure(self, incoming_bytes: int) -> Room:
-        """See ``AdmissionPolicy``."""
+        """Return the disk pressure after storing this many more bytes of log entries."""
         return self._space.room(incoming_bytes)
 
     def has_emergency_space(self, incoming_bytes: int) -> bool:
-        """See ``AdmissionPolicy``."""
+        """Return whether a full disk can still take this many bytes of entries that consensus needs."""
         return self._space.spares(incoming_bytes)
 
     def release(self, size: int) -> None:

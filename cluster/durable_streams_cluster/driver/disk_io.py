@@ -17,13 +17,13 @@ from durable_streams_cluster.storage.kv import Kv, Space
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 _Done = Callable[[BaseException | None], None]
-_Looked = Callable[[Space | None, BaseException | None], None]
+_Checked = Callable[[Space | None, BaseException | None], None]
 
 
 class Disk:
-    """Runs ``Kv.sync``, ``Kv.flush`` and ``Kv.tend`` in order, and ``Kv.reclaim`` beside them.
+    """The disk thread, which runs ``Kv.sync``, ``Kv.flush`` and ``Kv.tend`` in order.
 
-    A failure is handed on as it is: whoever owns the disk must stop.
+    Each ``done`` callback runs on the event loop and receives the failure, if any. The owner must stop after a failure.
     """
 
     def __init__(self, kv: Kv, loop: asyncio.AbstractEventLoop) -> None:
@@ -34,10 +34,7 @@ class Disk:
         self._thread.start()
 
     def sync(self, done: _Done, *, then_flush: bool = False, then: Callable[[], None] | None = None) -> None:
-        """Make every earlier write durable, and then start a memtable flush, or do ``then``, if that is asked for.
-
-        ``done`` is called on the loop.
-        """
+        """Make all earlier writes durable, then optionally flush the memtables and run ``then``."""
 
         def work() -> None:
             self._kv.sync()
@@ -48,8 +45,8 @@ class Disk:
 
         self._jobs.put((work if then_flush or then is not None else self._kv.sync, done))
 
-    def tend(self, done: _Looked) -> None:
-        """Look for faults and at the room on disk; ``done`` is called on the loop with what was seen."""
+    def tend(self, done: _Checked) -> None:
+        """Check for background errors and measure free space."""
         seen: list[Space | None] = [None]
 
         def look() -> None:
@@ -58,16 +55,16 @@ class Disk:
         self._jobs.put((look, lambda failure: done(seen[0], failure)))
 
     def reclaim(self, done: _Done) -> None:
-        """Give back room on disk, beside everything else; ``done`` is called on the loop."""
-        # A thread of its own each time, some seconds apart: rewriting files must hold up no sync.
+        """Reclaim disk space, concurrently with the other work."""
+        # Compaction must not delay syncs, so each run gets its own thread. Runs are seconds apart.
         threading.Thread(target=self._call, args=(self._kv.reclaim, done), name="reclaim", daemon=True).start()
 
     def close(self, timeout_s: float = 5.0) -> bool:
-        """End the thread after what is queued; blocks, for ``timeout_s`` at most.
+        """End the thread after the queued work, blocking for at most ``timeout_s``.
 
         Returns:
-            Whether the thread ended. If not, a sync hangs and holds the store: leave the store open and let the process
-            end, which does not wait for this thread.
+            Whether the thread ended. If not, a hung sync holds the store. The caller must then leave the store open and
+            exit the process, which does not wait for this thread.
 
         """
         self._jobs.put(None)
@@ -75,13 +72,13 @@ class Disk:
         return not self._thread.is_alive()
 
     def release(self, timeout_s: float = 10.0) -> bool:
-        """Close the store, after ``close``; blocks, for ``timeout_s`` at most.
+        """Close the store, blocking for at most ``timeout_s``. Call this after ``close``.
 
         Returns:
-            Whether it is closed. If not, the last sync, or a file that RocksDB writes in the background, hangs.
+            Whether the store was closed. If not, the final sync or a RocksDB background write hangs.
 
         Raises:
-            StorageError: as of ``Kv.close``.
+            StorageError: ``Kv.close`` failed.
 
         """
         failures: list[BaseException] = []
@@ -109,7 +106,7 @@ class Disk:
             work()
         except BaseException as error:
             failure = error
-        with contextlib.suppress(RuntimeError):  # The loop is closed: ``close`` gave up, and nobody listens.
+        with contextlib.suppress(RuntimeError):  # The loop is closed: ``close`` timed out.
             self._loop.call_soon_threadsafe(done, failure)
 
 

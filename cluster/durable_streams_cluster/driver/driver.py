@@ -75,7 +75,6 @@ class Driver:
         self.admission = Admission(limits, self.space, replica)
         self._limits = limits
         self._metrics = metrics
-        self._is_closed = False
         self._disk = Disk(kv, asyncio.get_running_loop())
         tracer = WriteTracer(replica, traces) if traces is not None else None
         ready_loop = self._ready_loop = ReadyLoop(
@@ -173,7 +172,6 @@ class Driver:
 
     def close(self) -> bool:
         """Stop the disk thread and close the store. Block for a bounded time, and return False if the disk hangs."""
-        self._is_closed = True
         self._ready_loop.stop()
         self.replica.close()
         return self._disk.close() and self._disk.release()
@@ -191,12 +189,12 @@ class Driver:
 
     def deliver(self, sender: NodeId, instance_id: int, payload: bytes) -> None:
         """Process a payload from a peer. An undecodable payload is dropped, and the peer retransmits its content."""
-        if self._ready_loop.failure is not None or self._is_closed:
+        if self._ready_loop.is_stopped:
             return
         try:
             packet = codec.unpack(payload)
         except CorruptData as error:
-            log.warning("%s sent what cannot be read: %s", sender, error)
+            log.warning("dropping undecodable peer payload", extra={"fields": {"peer": sender, "error": str(error)}})
             return
         self._ready_loop.deliver(sender, instance_id, packet.messages)
 

@@ -70,7 +70,7 @@ class LeaderTransfer:
             transferee = to or choose_transferee(replica.core)
             if transferee is None or not replica.transfer_to(transferee):
                 return False
-            log.info("handing over to %s", transferee)
+            log.info("starting leadership transfer", extra={"fields": {"transferee": transferee}})
             self._attempt = asyncio.get_running_loop().create_future()
             self._ready_loop.schedule_step()
             with contextlib.suppress(TimeoutError):
@@ -116,7 +116,7 @@ class DiskPressureMonitor:
         if transferee is None:
             return
         self._not_before_ms = self._clock.steady_ms() + COOLDOWN_MS
-        log.warning("the disk of this node runs full, and %s has room: it is to lead", transferee)
+        log.warning("low disk space; starting leadership transfer", extra={"fields": {"transferee": transferee}})
         self._task = asyncio.create_task(self._transfer.run(transferee), name="low-disk transfer")
 
     def _log_changes(self) -> None:
@@ -124,13 +124,13 @@ class DiskPressureMonitor:
         if core.lacks_room != self._quorum_lacked_space:
             self._quorum_lacked_space = core.lacks_room
             if core.lacks_room:
-                log.warning("the disks of too many other members are almost full: appends and new streams get 507")
+                log.warning("too many members are low on disk space; rejecting appends and new streams with 507")
             else:
-                log.info("enough members have room again: appends are taken")
+                log.info("a quorum has disk space again; accepting appends")
         is_full = not self._replica.is_leader and core.room is Room.NONE
         if is_full != self._was_full:
             self._was_full = is_full
             if is_full:
-                log.warning("the disk is full: entries of the leader are not taken; what is here is shown")
+                log.warning("disk full; rejecting entries from the leader")
             else:
-                log.info("there is room: entries of the leader are taken")
+                log.info("disk space recovered; accepting entries from the leader")

@@ -63,6 +63,7 @@ class ReadyLoop:
     Attributes:
         failure: The fatal error that stopped the loop, if any.
         is_draining: Whether new proposals must be rejected.
+        is_stopped: Whether ``stop`` or ``fail`` was called. This is final.
 
     """
 
@@ -83,6 +84,7 @@ class ReadyLoop:
         self.notifier = StreamNotifier()
         self.failure: BaseException | None = None
         self.is_draining = False
+        self.is_stopped = False
         self._replica = replica
         self._kv = kv
         self._space = space
@@ -121,7 +123,7 @@ class ReadyLoop:
 
     def start(self, hooks: LeaderHooks) -> None:
         """Start running steps. Input that arrived earlier stays queued until the first one."""
-        if self.failure is None:
+        if not self.is_stopped:
             self._hooks = hooks
         self.check_disk()  # Precedes the first sync, and therefore the first request served.
 
@@ -141,7 +143,8 @@ class ReadyLoop:
                 await asyncio.wait_for(self._idle, timeout_s)
 
     def stop(self) -> None:
-        """Run no further steps."""
+        """Run no further steps. May be called from another thread."""
+        self.is_stopped = True
         self._hooks = None
 
     def fail(self, error: BaseException) -> None:
@@ -151,9 +154,9 @@ class ReadyLoop:
         self.failure = error if isinstance(error, StorageError) else StorageError(f"{type(error).__name__}: {error}")
         self.stop()
         if isinstance(error, CorruptData):  # The remedy depends on the cluster size; the exit message gives it.
-            log.critical("this node cannot go on: %s", error.finding)
+            log.critical("fatal error; stopping this node: %s", error.finding)
         else:
-            log.critical("this node cannot go on: %s", self.failure, exc_info=error)
+            log.critical("fatal error; stopping this node: %s", self.failure, exc_info=error)
         self._notify_if_idle()
         finish(self._elected)
         self._on_fatal(self.failure)
@@ -195,9 +198,10 @@ class ReadyLoop:
         A restart loses time that is not in the log. On an idle node that restarts repeatedly, no TTL and no retention
         period would ever end.
         """
-        if self._hooks is None or self._stalled is not None:
+        hooks = self._hooks
+        if hooks is None or self._stalled is not None:
             return
-        if self._replica.record_time(self._clock.now(), required=self._hooks.needs_cluster_time):
+        if self._replica.record_time(self._clock.now(), required=hooks.needs_cluster_time):
             self._steps.soon()
 
     def abandon_requests(self, before_ms: int, reason: str) -> None:
@@ -235,7 +239,7 @@ class ReadyLoop:
             self._maintenance.reclaim()
 
     def run_quiesced(self, work: Callable[[], None]) -> None:
-        """See ``SyncScheduler.run_quiesced``."""
+        """Run ``work`` on the disk thread after the next sync, with writes paused."""
         self._syncs.run_quiesced(work)
 
     # Steps
@@ -368,7 +372,7 @@ class ReadyLoop:
             self._stalled_since_ms = now_ms
             if now_ms - self._stall_logged_ms >= STALL_LOG_INTERVAL_MS:
                 self._stall_logged_ms = now_ms
-                log.warning("the store refuses writes for now; new appends get 429 until it takes them again")
+                log.warning("write stall; rejecting new appends with 429 until the store recovers")
         self._stalled = effects
         self._admission.is_stalled = True
         if not self._syncs.in_flight and self._kv.flush_due():
@@ -376,13 +380,14 @@ class ReadyLoop:
         self._loop.call_later(STALL_RETRY_S, self._retry, effects)
 
     def _retry(self, effects: NodeEffects) -> None:
-        if self._hooks is None:
+        hooks = self._hooks
+        if hooks is None:
             return
         if self._syncs.blocks_writes:
             self._loop.call_later(STALL_RETRY_S, self._retry, effects)
             return
         try:
-            self._execute(effects, self._hooks)
+            self._execute(effects, hooks)
         except Exception as error:
             self.fail(error)
             return

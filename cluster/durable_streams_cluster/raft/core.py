@@ -1,6 +1,6 @@
 """The Raft core: a machine without clock, disk or network (thesis chapter 3; etcd's raft is its nearest relative).
 
-What each role does is in ``follower``, ``candidate`` and ``leader``; here is what all share: terms, hand-overs, and
+What each role does is in ``follower``, ``election`` and ``leader``; here is what all share: terms, hand-overs, and
 what is durable.
 """
 

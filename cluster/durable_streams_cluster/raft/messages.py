@@ -153,12 +153,12 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=5):
     term: Term
     commit: Index
     round: int
-    """The newest round of reads that waits to hear that this leader still leads (``reads``)."""
+    """The newest round of reads that waits to hear that this leader still leads (``read_index``)."""
     cluster_ms: int = 0
     """The leader's cluster time: a new leader begins above it (DESIGN: Time)."""
     durable: Index = Index(0)
     """The newest entry of its own term that is durable on the leader's disk: if an older image of that is put back,
-    this is how it is found out (``lives``)."""
+    this is how it is found out (``rollback_detection``)."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
@@ -169,7 +169,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
     room: Room = Room.PLENTY
     """On the replier's disk."""
     wall_ms: int = 0
-    """What its clock shows (``clocks``)."""
+    """What its clock shows (``clock_skew``)."""
 
 
 class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=7):

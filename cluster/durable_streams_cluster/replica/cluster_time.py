@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 
 class Now(NamedTuple):
-    """The node's clocks at the start of a turn, milliseconds (``clock.Clock``)."""
+    """The node's clocks at the start of a turn, milliseconds (``common.clock.Clock``)."""
 
     steady_ms: int
     wall_ms: int

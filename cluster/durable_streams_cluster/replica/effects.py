@@ -18,7 +18,7 @@ from durable_streams_cluster.streams.outcomes import Outcome
 
 
 class Asked(msgspec.Struct, frozen=True):
-    """A question of another node for this leader: see ``exchange.AskRead``."""
+    """A question of another node for this leader: see ``messages.AskRead``."""
 
     sender: NodeId
     number: int

@@ -77,7 +77,7 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=24):
     """The state is the one after this entry."""
     pairs: tuple[Pair, ...]
     crc: int
-    """``export.pairs_crc`` of ``pairs``."""
+    """``storage.snapshot.pairs_crc`` of ``pairs``."""
     final: bool = False
 
 
@@ -92,7 +92,7 @@ class ChunkTaken(msgspec.Struct, frozen=True, array_like=True, tag=25):
 
 
 class StateHash(msgspec.Struct, frozen=True, array_like=True, tag=26):
-    """What the commands of some entries did at the sender (``divergence``)."""
+    """What the commands of some entries did at the sender (``state_hash``)."""
 
     build: str
     """Another one may encode it in another way: then it is not compared."""

@@ -176,7 +176,7 @@ class Proposals(Generic[W]):
 
 
 DROPPED_BYTES = 7 * KIB
-"""What a deletion counts beside itself: it deletes many keys (``storage.dropping``), and an entry is applied whole."""
+"""What a deletion counts beside itself: it deletes many keys, and an entry is applied whole."""
 
 
 def size_of(command: Command) -> int:

@@ -145,8 +145,8 @@ def test_a_majority_without_room_refuses_what_only_takes_room(caplog: pytest.Log
         way.check()
         await driver.group.propose(create("s"), 1)
         assert [record.getMessage() for record in caplog.records if record.name.endswith("leader_transfer")] == [
-            "the disks of too many other members are almost full: appends and new streams get 507",
-            "enough members have room again: appends are taken",
+            "too many members are low on disk space; rejecting appends and new streams with 507",
+            "a quorum has disk space again; accepting appends",
         ]
         driver.close()
 
@@ -178,8 +178,8 @@ def test_a_follower_that_takes_nothing_says_so_once_and_tells_its_leader(caplog:
         assert driver.replica.core.log.last == before + 1
         await looks(way)
         assert [record.getMessage() for record in caplog.records if record.name.endswith("leader_transfer")] == [
-            "the disk is full: entries of the leader are not taken; what is here is shown",
-            "there is room: entries of the leader are taken",
+            "disk full; rejecting entries from the leader",
+            "disk space recovered; accepting entries from the leader",
         ]
         driver.close()
 

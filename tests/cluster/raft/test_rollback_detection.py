@@ -252,7 +252,7 @@ def test_an_image_that_holds_all_that_was_shown_is_no_other_than_a_restart() -> 
 
 
 def test_a_follower_whose_log_a_later_leader_cut_is_not_refused_by_the_earlier_one() -> None:
-    """The counter-example of ``raft.lives``: n1 slept while it happened, and knows of more than n3 has now."""
+    """From ``raft.rollback_detection``: n1 slept while it happened, and knows of more than n3 has now."""
     world = cluster(5)
     leading(world, N1)
     world.cut |= {link: True for link in world.links if N1 in link and N3 not in link}

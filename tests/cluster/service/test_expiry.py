@@ -153,7 +153,7 @@ def test_streams_that_a_new_leader_gives_more_time_do_not_keep_the_job_from_othe
         chores = jobs(again)
         for _ in range(3):
             await chores.expire()
-        view = again.group.store.committed
+        view = again.driver.replica.store.committed
         assert view.find("a") is not None
         assert view.find("c") is None
 
