@@ -49,7 +49,6 @@ class Pace:
 
         Raises:
             LoadError: the node does not keep the pace.
-
         """
         deadline = time.monotonic() + SETTLE_S
         while not self._due.empty():

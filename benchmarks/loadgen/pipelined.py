@@ -31,7 +31,6 @@ async def send(
 
     Raises:
         LoadError: one was answered anything else but 201 or 204.
-
     """
     left = iter(requests)
     async with asyncio.TaskGroup() as group:

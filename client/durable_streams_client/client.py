@@ -57,7 +57,6 @@ class Client:
         Raises:
             ValueError: ``target`` names nothing; or the token or a header is none.
             OSError: a file of ``tls`` cannot be read.
-
         """
         if isinstance(token, str):
             encoding.token(token)
@@ -100,7 +99,6 @@ class Client:
 
         Raises:
             ValueError: neither a wake stream nor a subscription is named.
-
         """
         if not (wake_stream or subscription):
             raise ValueError("name the wake stream of subscriptions, or one subscription")

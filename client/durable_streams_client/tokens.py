@@ -52,7 +52,6 @@ def mint(
 
     Raises:
         ValueError: the key is too short, or the token would allow nothing, or never.
-
     """
     if len(key) < MIN_KEY:
         raise ValueError(f"a signing key has {MIN_KEY} characters or more")
@@ -77,7 +76,6 @@ def signing_key(auth_file: Path) -> str:
     Raises:
         OSError: the file cannot be read.
         ValueError: it has no key.
-
     """
     try:
         return str(tomllib.loads(auth_file.read_text(encoding="utf-8"))["signing"]["keys"][0])

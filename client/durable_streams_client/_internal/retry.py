@@ -19,7 +19,6 @@ def may_end_in_time(took_s: float, left_s: float) -> bool:
 
     Returns:
         False when one that takes as long again would be broken off in the middle: nobody would know what came of it.
-
     """
     return took_s < LONG_S or left_s > took_s
 

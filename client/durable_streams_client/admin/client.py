@@ -102,7 +102,6 @@ class Admin:
             timeout_s: Bounds each call of a method.
             token: Who this is, if the nodes ask.
             tls: Whom to believe, and what to show; None: not encrypted.
-
         """
         assert targets
         self._metadata = metadata_of(token)
@@ -195,7 +194,6 @@ class Admin:
 
         Raises:
             AdminError: it was not done, or that is not known; the text says which.
-
         """
         loop = asyncio.get_running_loop()
         end = loop.time() + self._timeout_s

@@ -18,7 +18,6 @@ async def chunks_of(source: AsyncIterable[Any]) -> AsyncIterator[Chunk]:
     Raises:
         TypeError: it yields something else.
         ValueError: an event is no JSON object.
-
     """
     events = _Events()
     async for item in source:

@@ -108,7 +108,6 @@ class DurableTransport(_Transport):
             secret: one of its ``proxy.secret``.
             store: where answers are; None: kept in memory.
             transport: to the proxy, of the library that this one is used with; None: its own.
-
         """
         self._proxy = proxy
         self._secret = secret

@@ -52,7 +52,6 @@ class ReadProxy:
 
         Raises:
             OSError: a file of ``tls`` cannot be read.
-
         """
         self._urls = [each.rstrip("/") for each in ([urls] if isinstance(urls, str) else urls)]
         self._allow = allow

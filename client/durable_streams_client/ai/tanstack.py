@@ -54,7 +54,6 @@ class ChatSessions(Writing):
             ttl_s: seconds after the last read or message at which a chat is gone; None: it stays.
             drain_s: see ``Writing``.
             describe: see ``Writing``.
-
         """
         super().__init__(drain_s, describe)
         self._client = client
@@ -83,7 +82,6 @@ class ChatSessions(Writing):
             new_messages: of the page; those that are in the stream already are not stored again.
             source: events of AG-UI, see ``chunks.chunks_of``.
             mode: ``await`` answers when the answer is written.
-
         """
         stream = await self.open(chat)
         now_ms = round(datetime.now(UTC).timestamp() * 1000)

@@ -66,7 +66,6 @@ class UIMessageStreams(Writing):
             ttl_s: seconds after the last read at which an answer is gone.
             drain_s: see ``Writing``.
             describe: see ``Writing``.
-
         """
         super().__init__(drain_s, describe)
         self._client = client
@@ -84,7 +83,6 @@ class UIMessageStreams(Writing):
             source: the chunks of the answer, see ``chunks.chunks_of``.
             mode: ``await`` keeps the response open until the answer is written, where a process lives no longer than
                 its requests; the page reads meanwhile all the same.
-
         """
         # The newest of a chat comes first in a list.
         name = f"{END_OF_TIME_MS - round(datetime.now(UTC).timestamp() * 1000):014d}-{secrets.token_hex(4)}"

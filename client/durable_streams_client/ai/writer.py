@@ -55,7 +55,6 @@ class Writing:
             drain_s: so long (seconds) the end of the application waits for answers that are under way; then they are
                 stopped, and say so.
             describe: what readers are told of an exception.
-
         """
         self._drain_s = drain_s
         self._describe = describe

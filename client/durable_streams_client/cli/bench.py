@@ -131,7 +131,6 @@ def percentile(ordered: Sequence[float], percent: int) -> float:
     Args:
         ordered: the values from the least on, at least one.
         percent: a whole number, so that no fraction is rounded to the next place.
-
     """
     return ordered[-(-percent * len(ordered) // 100) - 1]
 

@@ -121,7 +121,6 @@ def _operator_token(auth_file: str | None) -> Callable[[], str] | None:
 
     Raises:
         ValueError: The file cannot be read.
-
     """
     if not auth_file:
         return None

@@ -87,7 +87,6 @@ def exported(page: Page, format_: str) -> bytes:
 
     Raises:
         ValueError: appends cannot be told from each other, as over HTTP.
-
     """
     if page.is_json:
         records = messages_of(page)

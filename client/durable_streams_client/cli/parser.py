@@ -19,7 +19,6 @@ class CommandParser(argparse.ArgumentParser):
 
     Attributes:
         commands: The subcommands, by name.
-
     """
 
     def __init__(self, **kwargs: Any) -> None:
@@ -66,7 +65,6 @@ class CommandParser(argparse.ArgumentParser):
 
         Raises:
             SystemExit: argparse printed the help (code 0) or a usage error (code 2).
-
         """
         command, rest = self.resolve(argv)
         handler: Handler | None = command.get_default("handler")

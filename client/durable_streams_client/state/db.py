@@ -67,7 +67,6 @@ class StreamDB:
 
         Raises:
             ValueError: the checkpoint is none of this schema.
-
         """
         self.stream = stream
         self.failure: BaseException | None = None
@@ -289,7 +288,6 @@ class StreamDB:
             NotSeenError: it is stored, and was not seen.
             OutcomeUnknownError: it was not seen, and may be stored or not.
             DurableStreamError: as of ``Stream.append``.
-
         """
         self._check_live()
         txid, marked = _marked(events)
@@ -316,7 +314,6 @@ class StreamDB:
 
         Raises:
             InvalidRowError: one of them is no event, or no row of its collection; nothing was shown or written.
-
         """
         self._check_live()
         txid, marked = _marked(events)

@@ -38,7 +38,6 @@ class Fold:
             stored: by type and key, the rows before.
             told: of what is no event, or no row of its collection. It changes nothing.
             anew: ``stored`` is no more: the stream is read from its start again.
-
         """
         self.changed: dict[str, dict[str, Any]] = {type_: {} for type_ in collections}
         """By type and key, what is there now; ``GONE``: nothing."""
@@ -57,7 +56,6 @@ class Fold:
 
         Raises:
             ValueError: it is none.
-
         """
         done = 0
         try:

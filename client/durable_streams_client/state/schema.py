@@ -72,7 +72,6 @@ class Collection(Generic[T]):
 
         Raises:
             InvalidRowError: it is none of this collection.
-
         """
         if type(value) is msgspec.Raw:
             if self._decode is not None and (before is GONE or self._is_whole):

@@ -218,7 +218,6 @@ class Follower:
 
         Raises:
             ValueError: there is no store.
-
         """
         await self.save(self.offset)
 

@@ -181,7 +181,6 @@ class Producer:
         Raises:
             DurableStreamError: an earlier record could not be stored; see ``flush``.
             TypeError, ValueError: it is nothing that the stream holds.
-
         """
         data = encode_record(record, self._stream.content_type or await self._stream.known_type())
         size = len(data)
@@ -212,7 +211,6 @@ class Producer:
             ProducerFencedError: another one with this id took over, or wrote before.
             OutcomeUnknownError: nobody knows whether some were stored.
             DurableStreamError: the stream is closed or gone, nobody answers for ``delivery_timeout_s``, or the like.
-
         """
         self._cut()
         upto = self._seq

@@ -55,7 +55,6 @@ class Stream:
 
         Raises:
             StreamExistsError: another one is there.
-
         """
         wanted = content_type or self.content_type
         first = encode(body, wanted or "application/octet-stream") if body != b"" else b""
@@ -87,7 +86,6 @@ class Stream:
 
         Raises:
             ForkSourceError: this stream is not there, or was deleted.
-
         """
         fork = Stream(self._session, path)
         request = CreateRequest(path, None, ttl_s, expires_at_ms, fork=Fork(self.path, offset, sub_offset))
@@ -119,7 +117,6 @@ class Stream:
             StreamNotFoundError, StreamClosedError, ContentTypeMismatchError, TooLargeError: it was not stored.
             OverloadedError, UnavailableError: it was not stored, and may be tried again.
             OutcomeUnknownError: it may or may not be stored.
-
         """
         type_ = await self.known_type(timeout_s)
         seq = stream_seq.encode() if isinstance(stream_seq, str) else stream_seq
@@ -147,7 +144,6 @@ class Stream:
         Raises:
             StreamNotFoundError: no stream is there.
             RetentionGoneError: the data at ``offset`` is no longer kept.
-
         """
         page = await self._session.transport.read(self.path, offset, max_bytes, self._session.timeout(timeout_s))
         self.content_type = page.content_type
@@ -170,7 +166,6 @@ class Stream:
             store: keeps how far this reader came, when it says so by ``commit``.
             name: of this reader in ``store``; empty: the stream's path.
             patience_s: how long (seconds) it goes on trying while nobody answers; None: for ever.
-
         """
         return Follower(self._session, self, offset, max_bytes, store, name or self.path, patience_s)
 
@@ -190,7 +185,6 @@ class Stream:
                 it fences them off.
             auto_claim: go on in the next epoch if another one wrote before.
             limits: of batches, and of what waits; None: those of a ``ProducerLimits()``.
-
         """
         name, is_fresh = (id, False) if id else (uuid4().hex, True)
         limits = limits or ProducerLimits()

@@ -16,7 +16,6 @@ class Claim:
         generation: Greater than that of every earlier claim, so it can fence writes to other systems.
         streams: The streams with unacknowledged data.
         lease_s: How many seconds after the last ``ack`` another worker may claim the work.
-
     """
 
     def __init__(self, session: Session, grant: LeaseGrant) -> None:
@@ -41,7 +40,6 @@ class Claim:
 
         Raises:
             WorkLostError: The lease had already ended. Nothing was acknowledged.
-
         """
         acks = [StreamAck(path, offset) for path, offset in offsets.items()]
         return await self._session.transport.subscriptions.ack(self._lease, acks, self._options(timeout_s), done=done)
@@ -51,7 +49,6 @@ class Claim:
 
         Raises:
             WorkLostError: The lease had already ended.
-
         """
         await self._session.transport.subscriptions.release(self._lease, self._options(timeout_s))
 

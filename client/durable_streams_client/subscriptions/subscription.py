@@ -51,7 +51,6 @@ class Subscription:
         Raises:
             SubscriptionExistsError: A subscription with this name has a different configuration.
             BadRequestError: An argument is invalid, or the server's ``webhooks.allow`` does not permit the URL.
-
         """
         if webhook is None:
             wake_stream = wake_stream or f"wakes/{self.id}"
@@ -96,7 +95,6 @@ class Subscription:
         Raises:
             NoWorkError: No stream has unacknowledged data.
             ClaimedError: Another worker holds the lease.
-
         """
         options = CallOptions(self._session.timeout(timeout_s), idempotency_key=idempotency_key or uuid4().hex)
         return Claim(self._session, await self._session.transport.subscriptions.claim(self.id, worker, options))

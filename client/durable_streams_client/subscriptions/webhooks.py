@@ -101,7 +101,6 @@ class WebhookReceiver:
         Raises:
             RejectedWebhook: it is not of this cluster and these subscriptions, or old.
             DurableStreamError, httpx.HTTPError: the cluster does not tell its keys. Answer 503: it is sent again.
-
         """
         signature = headers.get("webhook-signature", "")
         parts = dict(part.partition("=")[::2] for part in signature.split(","))

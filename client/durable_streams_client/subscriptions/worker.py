@@ -46,7 +46,6 @@ class ActiveLease:
         claim: The claim.
         remaining: By path, the streams that still have data to process.
         lost: Set when another worker may hold the lease.
-
     """
 
     def __init__(self, session: Session, claim: Claim, progress: dict[str, Offset], max_bytes: int) -> None:

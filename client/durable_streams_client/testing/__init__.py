@@ -161,7 +161,6 @@ def running_node(
     Raises:
         NodeNotReadyError: when the block is entered: it did not start. Without the ``[cluster]`` extra the message says
             what to install.
-
     """
     place = ["--in-memory"] if data_dir is None else ["--data-dir", os.fspath(data_dir)]
     addresses = [word for name in LISTENERS for word in (f"--{name}", "127.0.0.1:0")]

@@ -29,7 +29,6 @@ class Session:
 
         Raises:
             ClientClosedError: The session is closed, or belongs to another process or event loop.
-
         """
         if self._closed:
             raise ClientClosedError("this client was closed")

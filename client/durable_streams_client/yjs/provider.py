@@ -59,7 +59,6 @@ class YjsProvider:
             token: see ``Client``.
             headers: see ``Client``.
             tls: see ``Client``.
-
         """
         self._doc = doc
         url = url_of(base_url)
@@ -95,7 +94,6 @@ class YjsProvider:
 
         Raises:
             DurableStreamError: that will never be, as of a document that was deleted, or that this may not change.
-
         """
         await self._until(self._is_stored)
         self._check()
@@ -107,7 +105,6 @@ class YjsProvider:
 
         Raises:
             DurableStreamError: some of what was changed here could not be stored.
-
         """
         if self._closing is None:  # In a task of its own: whoever is called off while he waits leaves nothing open.
             self._closing = asyncio.create_task(self._close())
@@ -118,7 +115,6 @@ class YjsProvider:
 
         Raises:
             DurableStreamError: why it ended by itself, as when the document was deleted, or a token has expired.
-
         """
         with suppress(ClientClosedError):
             await self._until(lambda: False)

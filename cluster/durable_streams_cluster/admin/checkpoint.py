@@ -72,7 +72,6 @@ class CheckpointService:
             Overloaded: another one is being made here.
             Unavailable: no leader answers; the disk has no room; or who asked has gone.
             BadRequest: a file is asked for that is not there.
-
         """
         if self._busy:
             raise Overloaded("a backup is made from this node already: ask another one", 60)

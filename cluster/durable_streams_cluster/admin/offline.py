@@ -47,7 +47,6 @@ def look(path: Path) -> Found:
         ConfigError: it is no data directory.
         DataDirLocked: a process uses it.
         StorageError: whether it is sound cannot be told.
-
     """
     try:
         if not _is_there(path / "identity") and not _is_there(path / "db"):
@@ -102,7 +101,6 @@ def recover(found: Found, draw: Callable[[int], int], name: str | None = None) -
         DataDirLocked: a process uses it.
         StorageError: it is not any more what was found, or cannot be written.
         ValueError: see ``eras.after_loss``.
-
     """
     path = Path(found.directory)
     plan = DiskPlan.of(limits := Limits(), measure(path).size)

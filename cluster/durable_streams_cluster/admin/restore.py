@@ -48,7 +48,6 @@ def restore(
         FromNewerBuild: this build cannot use the backup.
         PlaceError: a file of the backup is missing, damaged or cannot be read.
         StorageError: the directory cannot be written; or what is in the backup was damaged before.
-
     """
     if backup.feature_level > FEATURE_LEVEL:
         raise FromNewerBuild(

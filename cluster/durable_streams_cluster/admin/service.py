@@ -34,7 +34,6 @@ class AdminService:
         peers: None on a node that cannot have peers.
         standalone_reason: The reply to membership changes if ``peers`` is None.
         diagnostics: Functions that render the files of a diagnostics bundle, by file name.
-
     """
 
     def __init__(

@@ -54,7 +54,6 @@ def stream_path(path: str, field: str, max_bytes: int, *, by_gateway: bool = Fal
 
     Raises:
         BadRequest: it breaks a rule.
-
     """
     if not path:
         raise BadRequest(field, "is empty: a stream is at /v1/stream/<path>")

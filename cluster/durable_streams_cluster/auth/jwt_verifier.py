@@ -92,7 +92,6 @@ def verify(token: str, issuer: Issuer, keys: Sequence[Key], now_ms: int) -> Beli
     Raises:
         Rejected: it is not believed.
         UnknownKey: it names a key that is not among ``keys``.
-
     """
     header = _header(token)
     if header.get("alg") not in issuer.algorithms:

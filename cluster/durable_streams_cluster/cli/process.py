@@ -58,7 +58,6 @@ def serve(
         main: What is served.
         stores: Whether it has a store, which needs files.
         traced_as: What the service is called in traces; empty: it makes none.
-
     """
     logs.configure(log.format, log.level)
     for warning in warnings:
@@ -147,7 +146,6 @@ def _fit_open_files(limits: Limits, *, stores: bool) -> Limits:
 
     Raises:
         ConfigError: too few for any use.
-
     """
     wanted = FilePlan.wanted(limits.max_connections, in_memory=not stores)
     allowed = _allow_open_files(wanted.files)

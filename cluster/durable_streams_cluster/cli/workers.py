@@ -37,7 +37,6 @@ class Workers:
 
         Raises:
             ConfigError: the address is in use, or cannot be had.
-
         """
         self._held = _hold(address)
         self.address = Address(address.host, self._held.getsockname()[1])
@@ -57,7 +56,6 @@ class Workers:
 
         Raises:
             ConfigError, Unavailable: one ended before it was ready, and has said why.
-
         """
         stopped: asyncio.Future[Any] = asyncio.ensure_future(stopping.wait())
         starts = [asyncio.ensure_future(self._start(number)) for number in range(self._count)]

@@ -15,7 +15,6 @@ class Deferred(Generic[T]):
 
     Attributes:
         value: None until :meth:`resolve` is called.
-
     """
 
     def __init__(self) -> None:

@@ -57,7 +57,6 @@ def resolve(
 
     Raises:
         ConfigError: a flag or a key of the file is no setting, or the file is no TOML.
-
     """
     by_key = {setting.key: setting for setting in settings}
     for key in argv_values:

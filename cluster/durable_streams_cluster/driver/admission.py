@@ -44,7 +44,6 @@ class Admission:
         waiting: Number of admitted, unresolved writes.
         inflight_bytes: Their total size.
         is_stalled: Whether the store currently rejects writes.
-
     """
 
     def __init__(self, limits: Limits, space: DiskSpace, replica: NodeReplica) -> None:
@@ -62,7 +61,6 @@ class Admission:
             Overloaded: Too much is in flight, or the store is stalled.
             StorageFull: The disk is almost full and the command would consume space.
             StorageError: The store cannot be read.
-
         """
         if self.is_stalled:
             raise Overloaded("the store is busy writing out what it has; nothing was stored")

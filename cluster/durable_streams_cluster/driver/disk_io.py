@@ -65,7 +65,6 @@ class Disk:
         Returns:
             Whether the thread ended. If not, a hung sync holds the store. The caller must then leave the store open and
             exit the process, which does not wait for this thread.
-
         """
         self._jobs.put(None)
         self._thread.join(timeout_s)
@@ -79,7 +78,6 @@ class Disk:
 
         Raises:
             StorageError: ``Kv.close`` failed.
-
         """
         failures: list[BaseException] = []
 
@@ -116,7 +114,6 @@ class SyncScheduler:
     Attributes:
         in_flight: A sync is running.
         blocks_writes: That sync ends with a flush or quiesced work, and nothing may be written until it is done.
-
     """
 
     def __init__(
@@ -166,7 +163,6 @@ class SyncScheduler:
         Args:
             flush: Also flush the memtables.
             defer: Wait one loop iteration, so that queued messages leave before the disk thread competes for the GIL.
-
         """
         work, self._quiesced_work = self._quiesced_work, None
         self.in_flight, self.blocks_writes = True, flush or work is not None

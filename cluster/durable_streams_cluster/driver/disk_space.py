@@ -31,7 +31,6 @@ def only_asks(view: StreamView, command: Command) -> bool:
 
     Raises:
         StorageError: the store cannot be read.
-
     """
     if isinstance(command, Create):
         return view.find(command.path) is not None

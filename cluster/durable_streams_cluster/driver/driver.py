@@ -46,7 +46,6 @@ class Driver:
         identity: Identity of the local replica.
         startup_state: The term and log position at which this run started, for rollback detection by peers.
         replica: For this package and for tests only. Other packages use ``group`` or ``status``.
-
     """
 
     def __init__(
@@ -209,7 +208,6 @@ class Driver:
 
         Returns:
             Why the peer must be rejected, or None.
-
         """
         rollback = self.replica.core.lives.objection(node, instance_id, startup_state)
         if rollback is None:

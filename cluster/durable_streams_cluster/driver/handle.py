@@ -24,7 +24,6 @@ class GroupHandle:
     Attributes:
         view: The committed state on this node. It can be stale unless the caller has awaited ``read_barrier``.
         notifier: Reports which streams changed in ``view``.
-
     """
 
     def __init__(
@@ -60,7 +59,6 @@ class GroupHandle:
             StorageFull: The disk is almost full and the command would consume space.
             ShuttingDown: The node is draining.
             Unavailable: The node has failed or was removed from the cluster.
-
         """
         self._check_available()
         if self._ready_loop.is_draining:
@@ -86,7 +84,6 @@ class GroupHandle:
 
         Raises:
             Unavailable: No leader responded, or this node has failed or was removed.
-
         """
         self._check_available()
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()

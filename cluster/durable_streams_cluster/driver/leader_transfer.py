@@ -61,7 +61,6 @@ class LeaderTransfer:
 
         Returns:
             Whether this node is no longer the leader.
-
         """
         replica = self._replica
         for _ in range(ATTEMPTS):

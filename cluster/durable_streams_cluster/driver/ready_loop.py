@@ -64,7 +64,6 @@ class ReadyLoop:
         failure: The fatal error that stopped the loop, if any.
         is_draining: Whether new proposals must be rejected.
         is_stopped: Whether ``stop`` or ``fail`` was called. This is final.
-
     """
 
     def __init__(

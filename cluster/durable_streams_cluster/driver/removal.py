@@ -28,7 +28,6 @@ class Removal:
     Attributes:
         is_removed: Whether this node knows that it was removed.
         notice: What happened and what the operator should do; empty unless ``is_removed``.
-
     """
 
     def __init__(self, *, replica: NodeReplica, ready_loop: ReadyLoop, admission: Admission, data_dir: str) -> None:

@@ -13,7 +13,6 @@ class StepScheduler:
     Attributes:
         is_due: A step is queued on the event loop.
         has_deadline: A timer will queue a step.
-
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, step: Callable[[], None]) -> None:

@@ -17,7 +17,6 @@ class DiskStatus:
         rejects_writes: Whether free space is below the reserve, so that this node rejects appends as the leader.
         pressure: The level that this node reports to its peers.
         summary: A description for operators.
-
     """
 
     free_bytes: int
@@ -40,7 +39,6 @@ class DriverStatus:
         feature_level: The highest feature level applied.
         quorum_lacks_space: Whether this leader rejects appends because too many members are low on disk space.
         removal_notice: Instructions for the operator if this node was removed from the cluster, otherwise empty.
-
     """
 
     role: Role

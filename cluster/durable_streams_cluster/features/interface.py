@@ -40,7 +40,6 @@ class Context(Generic[C, S]):
         metrics: The metrics of this process.
         publish: Broadcast a payload on a topic to all other nodes and gateways. Messages bypass the Raft log and may be
             lost.
-
     """
 
     config: C
@@ -79,7 +78,6 @@ class Contribution:
         leader_tasks: Coroutine functions that the leader calls once per second. Nodes only.
         on_drain: Called concurrently at shutdown to finish work in flight within the given number of seconds.
         on_close: Called in order after draining, to release resources.
-
     """
 
     http: Sequence[HttpExtension] = ()
@@ -102,7 +100,6 @@ class Feature:
             service is built before ``on_node`` is called.
         grpc_services: The protobuf services that the feature implements. They are declared here because the gRPC
             listener starts before the node has joined its cluster.
-
     """
 
     on_node: Callable[[NodeContext], Contribution]

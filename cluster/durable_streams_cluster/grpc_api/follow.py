@@ -95,7 +95,6 @@ class Follows:
 
         Raises:
             ClusterError: nothing can be read now.
-
         """
         before: Page | None = None
         woken = False

@@ -58,7 +58,6 @@ class StreamsHandlers:
         limits: Request limits.
         metrics: Receives append and reader counts.
         traces: None if tracing is disabled.
-
     """
 
     def __init__(

@@ -34,7 +34,6 @@ class Bounds(grpc.aio.ServerInterceptor):
             most: requests that may arrive slowly at a time.
             large: methods whose replies may be large: each takes a packet more.
             taken: awaits the sending of so many bytes; whether they were taken while there was time for that.
-
         """
         self._most = most
         self._large = large

@@ -54,7 +54,6 @@ async def bind(
 
     Raises:
         ConfigError: the address cannot be had.
-
     """
     port = address.port
     try:
@@ -161,7 +160,6 @@ class GrpcServer:
         limits: Connection and message limits.
         metrics: Receives call counts.
         sleep: Waits between readiness polls.
-
     """
 
     def __init__(

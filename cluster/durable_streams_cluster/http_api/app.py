@@ -85,7 +85,6 @@ class GatewayApp:
             metrics: Receives the request counts.
             public_url: Scheme, host and mount point for generated URLs. None uses those of each request.
             extensions: Factories of additional routes.
-
         """
         self._streams = streams
         self._limits = limits

@@ -60,7 +60,6 @@ def cursor(asked: str | None, wall_ms: int, jitter: float) -> str:
         asked: The ``cursor`` parameter as sent; what this server cannot have minted is ignored.
         wall_ms: Unix milliseconds.
         jitter: Random, from 0 to below 1; spreads the clients that are ahead over up to an hour.
-
     """
     current = _interval(wall_ms)
     if asked is None or _CURSOR.fullmatch(asked) is None or int(asked) < current:

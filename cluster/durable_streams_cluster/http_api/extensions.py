@@ -96,7 +96,6 @@ class HttpRoutes:
     Attributes:
         apis: Sub-APIs, by path prefix.
         views: Read views, by the value of the ``view`` query parameter.
-
     """
 
     apis: Mapping[bytes, Api] = field(default_factory=dict)

@@ -65,7 +65,6 @@ def index(raw: RawHeaders) -> Headers:
 
     Raises:
         BadRequest: a header that may come once came twice.
-
     """
     headers = dict(raw)
     if len(headers) != len(raw):
@@ -88,7 +87,6 @@ def content_type(headers: Headers, limits: Limits) -> str | None:
 
     Raises:
         BadRequest: not ``type/subtype`` with optional parameters, or too long.
-
     """
     value = headers.get(b"content-type", b"").strip()
     return validation.content_type(value.decode("latin-1"), "Content-Type", limits) if value else None
@@ -99,7 +97,6 @@ def integer(headers: Headers, name: bytes, field: str, maximum: int = MAX_SAFE_I
 
     Raises:
         BadRequest: anything else, or above ``maximum``.
-
     """
     value = headers.get(name)
     if value is None:
@@ -119,7 +116,6 @@ def expires_at(headers: Headers) -> int | None:
 
     Raises:
         BadRequest: not an RFC 3339 timestamp.
-
     """
     value = headers.get(b"stream-expires-at")
     if value is None:
@@ -155,7 +151,6 @@ def if_match(headers: Headers) -> Offset | None:
 
     Raises:
         BadRequest: anything but one offset.
-
     """
     value = headers.get(b"if-match")
     if value is None or value == b"*":
@@ -172,7 +167,6 @@ def refuse_if_match(headers: Headers, method: str) -> None:
 
     Raises:
         BadRequest: it is there.
-
     """
     value = headers.get(b"if-match")
     if value is not None and not (value == b"*" and method == "DELETE"):
@@ -184,7 +178,6 @@ def refuse_encoded(headers: Headers) -> None:
 
     Raises:
         BadRequest: it is.
-
     """
     if headers.get(b"content-encoding", b"").strip().lower() not in (b"", b"identity"):
         raise BadRequest("Content-Encoding", "is not supported here: send the body as it is", ENCODED)
@@ -195,7 +188,6 @@ def producer(headers: Headers, limits: Limits) -> Producer | None:
 
     Raises:
         BadRequest: some are missing, the id is empty, or a number is not one.
-
     """
     identity = headers.get(b"producer-id")
     epoch = integer(headers, b"producer-epoch", "Producer-Epoch")
@@ -215,7 +207,6 @@ def fork_offset(headers: Headers) -> Offset | None:
 
     Raises:
         BadRequest: not an offset.
-
     """
     value = headers.get(b"stream-fork-offset")
     if value is None:

@@ -26,7 +26,6 @@ def stream_path(encoded: bytes, max_bytes: int, field: str = "path") -> str:
 
     Raises:
         BadRequest: it breaks a rule above; ``field`` is named in the error.
-
     """
     if _BROKEN_ESCAPE.search(encoded):
         raise BadRequest(field, "has a '%' that is not followed by two hexadecimal digits")
@@ -50,7 +49,6 @@ def source_path(value: bytes, roots: Iterable[bytes], max_bytes: int) -> str:
 
     Raises:
         BadRequest: it does not name a stream.
-
     """
     field = "Stream-Forked-From"
     for _, rest in (divide(value, root, (PREFIX,)) for root in roots):
@@ -70,7 +68,6 @@ def divide(raw: bytes, root: bytes, prefixes: tuple[bytes, ...]) -> tuple[bytes,
         raw: A path, percent-encoded.
         root: ``root_path``, as UTF-8, without percent-encoding.
         prefixes: The path prefixes that the application serves.
-
     """
     root = root.rstrip(b"/")
     begin = 0

@@ -95,7 +95,6 @@ def decode_create(
         source_type: The content type of a fork's source, as it is now; needed when there is a body without a type.
         owner: Whose the stream is to be.
         limits: The bounds.
-
     """
     h.refuse_if_match(headers, "PUT")
     h.refuse_encoded(headers)

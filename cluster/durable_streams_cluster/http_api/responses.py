@@ -187,7 +187,6 @@ def of(outcome: Outcome, location: bytes = b"", append: Append | None = None) ->
         outcome: What was decided.
         location: The stream's URL, for 201.
         append: The command, when it was one: a closed stream answers its producer in a way that ends its retries.
-
     """
     match outcome:
         case Appended():

@@ -146,7 +146,6 @@ class Connection(HttpToolsProtocol):
         fresh: An exchange that the application has not seen yet. It starts after the whole read is parsed, so that a
             body in the same read is available to the fast path.
         valid_host: The last ``Host`` value that passed validation. Most connections send only one.
-
     """
 
     server_state: SharedState

@@ -67,7 +67,6 @@ class HttpServer:
             clock: For every timeout.
             shares_port: Other processes listen at the same address, and each takes some of the connections.
             secured: None: connections are not encrypted.
-
         """
         self.host = host
         self.port = port

@@ -37,7 +37,6 @@ async def rediscover_members(
         transport: Receives the members that are found.
         accept: Decides whether a node that answers is trusted.
         on_conflict: Called after each round with an explanation if a seed belongs to another cluster, else with "".
-
     """
     logged = set[str]()
     while True:

@@ -29,7 +29,6 @@ class PeerEndpoint:
         rpc: Sends RPCs to peers.
         create_transport: Builds the transport.
         manager: Resolved when the node has joined a cluster.
-
     """
 
     def __init__(

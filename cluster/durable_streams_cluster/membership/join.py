@@ -45,7 +45,6 @@ class JoinResult:
         address: The advertised address of its peer listener.
         members: The known peer addresses of the members, including its own.
         seeds: The peer addresses of other nodes that it was started with.
-
     """
 
     stored: StoredIdentity
@@ -65,7 +64,6 @@ class ClusterJoiner:
     Attributes:
         stored: The identity as last persisted.
         waits_for: A readable description of the current obstacle, or an empty string.
-
     """
 
     def __init__(self, *, stored: StoredIdentity, persist: Persist, rpc: PeerRpc) -> None:
@@ -100,7 +98,6 @@ class ClusterJoiner:
             initial: The founding members (``--initial-cluster``).
             join: Peer addresses of an existing cluster (``--join``).
             cluster: The only cluster that the node may join. If empty, any cluster.
-
         """
         own = Member(self.stored.node, self.stored.incarnation, address, rises=True)
         if not self.stored.begun:

@@ -52,7 +52,6 @@ class MembershipManager:
 
     Attributes:
         cluster_conflict: An explanation if a seed address belongs to another cluster, otherwise empty.
-
     """
 
     def __init__(

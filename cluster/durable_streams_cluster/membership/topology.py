@@ -23,7 +23,6 @@ class TopologyPublisher:
         client_address: Its advertised gRPC address.
         driver: Provides the membership and the leader.
         peer_client_addresses: Returns the gRPC addresses of the connected peers.
-
     """
 
     def __init__(

@@ -79,7 +79,6 @@ class Acceptor:
         secured: None disables TLS.
         room: Returns how many more connections the server allows. TLS connections beyond that are closed before the
             handshake. Plaintext connections are always passed on, so that the protocol can send an error.
-
     """
 
     def __init__(
@@ -216,7 +215,6 @@ async def listen(name: str, host: str, port: int, prepare: Callable[[socket.sock
 
     Raises:
         ConfigError: The address cannot be bound.
-
     """
     sockets: list[socket.socket] = []
     shown = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

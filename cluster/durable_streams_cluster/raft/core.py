@@ -79,7 +79,6 @@ class RaftCore:
             applied: What the caller's state holds.
             random: Gives a number from 0 to below its argument.
             settings: Times and sizes.
-
         """
         settings = settings or Settings()
         self.log = RaftLog(reader, applied, settings.cache_bytes)

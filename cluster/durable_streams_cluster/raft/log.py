@@ -184,7 +184,6 @@ class RaftLog:
 
         Returns:
             The first index that was truncated, if any.
-
         """
         cut: Index | None = None
         for place, entry in enumerate(entries):

@@ -133,7 +133,6 @@ class Progress:
 
         Returns:
             Whether that is news: a late answer to something sent long ago is not.
-
         """
         if self.state is State.REPLICATE:
             if asked <= self.match:

@@ -67,7 +67,6 @@ def shown_by(message: Message, *, own_entry: bool) -> Shown:
     Args:
         message: As it came.
         own_entry: Whether an entry that it acknowledges is known to be of the message's term.
-
     """
     match message:
         case AppendReply(term, match, rejected):

@@ -44,7 +44,6 @@ class Applier(Generic[W]):
         Raises:
             CorruptData: an entry cannot be read.
             FromNewerBuild: an entry needs a newer build.
-
         """
         done = 0
         for entry in entries:

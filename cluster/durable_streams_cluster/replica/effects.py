@@ -36,7 +36,6 @@ class Abandoned(msgspec.Struct, Generic[W, R], kw_only=True):
         withdrawn: Writes that certainly reached no log.
         unknown: Writes that may still be applied.
         reads: Read barriers.
-
     """
 
     withdrawn: list[W]

@@ -67,7 +67,6 @@ class ProposalForwarder(Generic[W, R]):
             is_leader: A leader's own requests cannot be lost.
             applied: The last index applied on this node.
             leader_last: The leader's last index, as most recently reported.
-
         """
         self._is_paused = False
         if is_leader:
@@ -150,7 +149,6 @@ class _Run(msgspec.Struct):
         last: The sequence number of the last write that was accepted or finally rejected.
         reason: The reason for the latest rejection.
         first_rejected: The first rejected write. It may be resent, so the follower must start a new run from it.
-
     """
 
     number: int

@@ -19,7 +19,6 @@ class ReplicaIdentity:
         instance_id: ID of the data directory, as recorded in the membership. It survives restarts and changes when the
             directory is wiped.
         max_feature_level: Highest feature level this build can apply.
-
     """
 
     node: NodeId

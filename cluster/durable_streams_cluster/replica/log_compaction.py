@@ -38,7 +38,6 @@ class KeptLog:
 
         Returns:
             From which entry on the log is to be kept, once there is twice as much as that.
-
         """
         for entry in entries:
             while self._sizes and self._sizes[-1][0] >= entry.index:

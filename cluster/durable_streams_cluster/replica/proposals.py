@@ -143,7 +143,6 @@ class Proposals(Generic[W]):
 
         Returns:
             With ``for_good``, those that are certainly in no log, and are not given again.
-
         """
         own = [self._open[each] for each in sequences if each in self._open]
         for each in own:
@@ -161,7 +160,6 @@ class Proposals(Generic[W]):
 
         Returns:
             Tokens of those that no leader ever was given, and of those that may be in a log.
-
         """
         old = []
         for sequence, own in self._open.items():

@@ -41,7 +41,6 @@ class Linger:
 
     Attributes:
         expected: The number of writes to wait for; 0 if not lingering.
-
     """
 
     def __init__(self) -> None:
@@ -93,7 +92,6 @@ class Proposer(Generic[W]):
 
     Attributes:
         leader_since_ms: The cluster time at which this node last became the leader.
-
     """
 
     def __init__(
@@ -202,7 +200,6 @@ class Proposer(Generic[W]):
 
         Returns:
             How many more milliseconds the writes may be held; 0 if none are held or they wait for the sync.
-
         """
         local, self._is_throttled = self._local, False
         if not self._core.has_uncommitted:

@@ -72,7 +72,6 @@ class Replica(Generic[W, R]):
         startup_state: The term and log position at which this run started (``raft.rollback_detection``).
         members: Accepts configuration changes; their results appear in ``Effects.changes``.
         leaderless_ticks: Ticks since a leader was last known.
-
     """
 
     def __init__(
@@ -259,7 +258,6 @@ class Replica(Generic[W, R]):
             admission: Decides which of the peers' writes this node accepts.
             prepare: Expands each command that this node appends as the leader.
             syncing: Whether a sync is in flight.
-
         """
         effects: Effects[W] = Effects(WriteBatch())
         self.core.clocks.show(now.steady_ms, now.wall_ms)
@@ -305,7 +303,6 @@ class Replica(Generic[W, R]):
 
         Returns:
             Milliseconds; 0 for "until the next input"; None if a step is needed now.
-
         """
         if self._inbox or self.core.has_news:
             return None

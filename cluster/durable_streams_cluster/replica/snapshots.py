@@ -268,7 +268,6 @@ class Receiver:
 
         Raises:
             CorruptData: it is no snapshot of this group.
-
         """
         if chunk.number == 0 and self._is_new(sender, chunk):
             self.forget()  # An attempt that did not come whole does not stay until this one has.

@@ -102,7 +102,6 @@ class Hashes:
 
         Raises:
             CorruptData: a majority of ``voters`` agrees on another hash than this node's.
-
         """
         tell: list[Hashed] = []
         fresh, self._fresh = self._fresh, []

@@ -68,7 +68,6 @@ def read_log(kv: KvView, first: Membership) -> Held:
     Raises:
         CorruptData: something is damaged or missing.
         FromNewerBuild: the log has what this build does not know.
-
     """
     log, store = RaftLogStore(kv), StreamStore(kv)
     applied = EntryId(Term(store.applied.term), Index(store.applied.index))
@@ -235,7 +234,6 @@ def go_on(kv: KvView, held: Held, member: Member, drawn: int) -> WriteBatch:
     Raises:
         CorruptData: an entry is damaged.
         ValueError: see ``eras.after_loss``.
-
     """
     batch = WriteBatch()
     applied = StreamStore(kv).applied

@@ -78,7 +78,6 @@ class EmbeddedNode:
 
         Raises:
             ConfigError: a setting is unknown, or wrong.
-
         """
         given: dict[str, object] = {"public-url": public_url or "", "grpc": grpc or NO_LISTENER, **_keys(settings)}
         given |= {"in-memory": True} if data_dir is None else {"data-dir": os.fspath(data_dir)}
@@ -124,7 +123,6 @@ class EmbeddedNode:
                 cannot be had.
             StorageError: the store cannot be opened.
             RuntimeError: the node runs already.
-
         """
         if self._entered:
             raise RuntimeError("this node runs already")
@@ -154,7 +152,6 @@ class EmbeddedNode:
         Raises:
             DiskHangs: the store could not be closed, and its threads hold the process: only ``os._exit`` ends it.
             StorageError: what made the node fail, unless something else is raised already.
-
         """
         run = self._run
         if run is None:

@@ -68,7 +68,6 @@ async def run_gateway(
 
     Raises:
         ConfigError: an address is in use; or a file of the settings cannot be used.
-
     """
     clock = SystemClock()
     security = Security(config.auth_file, config.tls, clock=clock)

@@ -59,7 +59,6 @@ async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[
         ConfigError: An address is in use, or a configured file is invalid.
         StorageError: The store failed to open, or failed later. Writes in flight may or may not be stored.
         DiskHangs: The store could not be closed; see ``close_store``.
-
     """
     security = Security(config.auth_file, config.tls, config.peer_tls, clock=SystemClock())
     node = await open_node(config, security)
@@ -111,7 +110,6 @@ class Node:
         file: Persists the identity. If None, the node has no peer listener and stays alone.
         store: The open store, or a description of a corrupt one. A corrupt store is replaced with an empty one after
             the node has rejoined its previous cluster under its previous name.
-
     """
 
     def __init__(

@@ -45,7 +45,6 @@ def open_directory(config: Config) -> Opened:
     Raises:
         DataDirLocked, StorageError: it cannot be opened.
         ConfigError, CorruptData: as of :func:`identity`; CorruptData, too, if its store is damaged, or marked as that.
-
     """
     place = Path(config.data_dir)
     file = IdentityFile(place)
@@ -64,7 +63,6 @@ def open_alone(config: Config) -> Opened:
     Raises:
         ConfigError: there are others in its cluster, too.
         DataDirLocked, StorageError, CorruptData: as of :func:`open_directory`.
-
     """
     opened = open_directory(config)
     try:
@@ -99,7 +97,6 @@ def note_damage(config: Config, damage: CorruptData, *, others: bool = False) ->
 
     Returns:
         Who it was; None: it is not marked, for there is nobody to get its streams from.
-
     """
     place = Path(config.data_dir)
     former = IdentityFile(place).read_own(config.node)
@@ -148,7 +145,6 @@ def identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
     Raises:
         ConfigError: it is about to begin a cluster with others, and is to be alone.
         CorruptData: the file is missing or another directory's, or the store is.
-
     """
     stored = file.open(config.node, SystemRandom().getrandbits)
     if (since := recovered(kv, stored)) is not None:

@@ -105,7 +105,6 @@ class NodeServices(Generic[F]):
         clock: The source of time.
         metrics: Receives the collectors of these services.
         on_fatal: Called when the node cannot continue.
-
     """
 
     def __init__(
@@ -351,7 +350,6 @@ async def close_store(services: NodeServices[Any] | None, kv: Kv | None) -> None
 
     Raises:
         DiskHangs: The disk does not respond. RocksDB's threads then block a normal exit; only ``os._exit`` works.
-
     """
     if services is not None:
         if not await asyncio.to_thread(services.driver.close):

@@ -105,7 +105,6 @@ class Lifetimes:
         Raises:
             Unavailable: no leader answers.
             StorageError: the store cannot be read.
-
         """
         if self._group.is_sole_voter:
             self.check_leads()
@@ -208,7 +207,6 @@ class Lifetimes:
 
         Returns:
             Whether that took a wait.
-
         """
         cluster_ms = self._group.cluster_time_ms()
         if cluster_ms - meta.touched_at < expiry.coalesce_ms(meta):

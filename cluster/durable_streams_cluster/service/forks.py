@@ -57,7 +57,6 @@ class Forking:
         Raises:
             Overloaded: too many others wait.
             StorageFull, StorageError: see ``Admission.admit``.
-
         """
         queue = self.waiting.get(command.path)
         if queue is None:

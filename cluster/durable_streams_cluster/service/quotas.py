@@ -34,7 +34,6 @@ class Quotas:
         Raises:
             Overloaded: it is; or as of ``propose``.
             StorageError: the store is broken.
-
         """
         owner = self._owner(command) if self._guard.bounds_storage else None
         if owner is None:

@@ -34,7 +34,6 @@ def measure(path: Path) -> DiskFree:
 
     Raises:
         OSError: as the system says.
-
     """
     while not path.exists():
         path = path.parent
@@ -72,7 +71,6 @@ class Ballast:
 
         Raises:
             OSError: as the system says, but for a want of room.
-
         """
         handle = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         before = os.fstat(handle).st_size
@@ -108,7 +106,6 @@ class Ballast:
 
         Raises:
             OSError: as the system says.
-
         """
         there = self.taken()
         given = min(wanted, there - keep)

@@ -146,7 +146,6 @@ def record_ends(end: int, value: bytes) -> tuple[int, tuple[int, ...]]:
 
     Raises:
         CorruptData: of an unknown format, or damaged.
-
     """
     if value[:1] == _FORMAT_BYTE and len(value) >= _RECORD.size:
         return end - (len(value) - _RECORD.size), ()
@@ -185,7 +184,6 @@ def decode_entry(index: int, value: bytes) -> Entry:
 
     Raises:
         CorruptData: the CRC does not match, or the format is unknown.
-
     """
     if len(value) < _ENTRY.size or value[0] != FORMAT:
         raise CorruptData(f"log entry {index} has an unknown format or is cut short")
@@ -214,7 +212,6 @@ def decode_hard_state(value: bytes) -> HardState:
 
     Raises:
         CorruptData: refused; starting with a forgotten vote could elect two leaders in one term.
-
     """
     if len(value) < _HARD_STATE.size or value[0] != FORMAT:
         raise CorruptData("the term and vote have an unknown format")

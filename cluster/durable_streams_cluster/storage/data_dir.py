@@ -59,7 +59,6 @@ class DataDir:
         Raises:
             DataDirLocked: another process holds it.
             StorageError: no directory, not writable, or on a file system without locks.
-
         """
         path = path.absolute()
         try:
@@ -75,7 +74,6 @@ class DataDir:
         Raises:
             DataDirLocked, StorageError: as ``hold``; a newer version wrote it; or a backup is being restored.
             CorruptData: the ``format`` file is damaged, or missing beside data.
-
         """
         directory = cls.hold(path)
         if (directory.path / RESTORING).exists():
@@ -139,7 +137,6 @@ def know_level(directory: Path, level: int) -> None:
 
     Raises:
         OSError: as the system says.
-
     """
     path = directory / "format"
     if level > int(_format_of(path.read_bytes())):
@@ -168,7 +165,6 @@ def make_directory(path: Path) -> None:
 
     Raises:
         OSError: as the system says.
-
     """
     missing = []
     above = path
@@ -203,7 +199,6 @@ def sync_directory(path: Path) -> None:
 
     Raises:
         OSError: as the system says.
-
     """
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -218,7 +213,6 @@ def write_file(path: Path, content: bytes) -> None:
 
     Raises:
         OSError: as the system says.
-
     """
     draft = path.with_name(path.name + ".tmp")
     with named(draft), draft.open("wb") as file:  # closing writes once more what could not be written

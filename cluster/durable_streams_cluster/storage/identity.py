@@ -70,7 +70,6 @@ def recovered(kv: KvView, stored: StoredIdentity) -> StoredIdentity | None:
 
     Raises:
         CorruptData: the store says something that is no identity.
-
     """
     content = kv.get(Family.LOG, keys.RECOVERED)
     if content is None or kv.get(Family.LOG, keys.REPLICA) == stored.incarnation.to_bytes(8, "big"):
@@ -105,7 +104,6 @@ class IdentityFile:
         Raises:
             CorruptData: it is damaged.
             StorageError: it cannot be read, or an unreleased build wrote it.
-
         """
         try:
             content = self._path.read_bytes()
@@ -143,7 +141,6 @@ class IdentityFile:
         Raises:
             ConfigError: it is another node's.
             CorruptData, StorageError: as ``read`` and ``write``.
-
         """
         found = self.read_own(node)
         if found is None:

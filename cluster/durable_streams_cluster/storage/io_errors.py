@@ -82,7 +82,6 @@ def background_errors(log: Path, free: int, known: int, count: int) -> list[tupl
         free: The room in bytes, which has to tell then.
         known: How many failures are not asked for, the first ones.
         count: How often they failed in all.
-
     """
     try:
         with log.open("rb") as file:

@@ -146,7 +146,6 @@ class Kv(KvView, Protocol):
         Raises:
             WriteStalled: nothing was written and no number taken; the same batch may be tried again.
             StorageError: the outcome is unknown and the store is unusable: the process must end.
-
         """
         ...
 
@@ -162,7 +161,6 @@ class Kv(KvView, Protocol):
 
         Raises:
             StorageError: fatal, never to be retried; what is durable is unknown.
-
         """
         ...
 
@@ -179,7 +177,6 @@ class Kv(KvView, Protocol):
 
         Raises:
             StorageError: fatal, as of ``sync``.
-
         """
         ...
 
@@ -191,7 +188,6 @@ class Kv(KvView, Protocol):
 
         Raises:
             StorageError: fatal, as of ``sync``.
-
         """
         ...
 
@@ -206,7 +202,6 @@ class Kv(KvView, Protocol):
 
         Raises:
             StorageError: fatal, as of ``sync``.
-
         """
         ...
 
@@ -215,6 +210,5 @@ class Kv(KvView, Protocol):
 
         Raises:
             StorageError: the last sync failed; all was released nevertheless.
-
         """
         ...

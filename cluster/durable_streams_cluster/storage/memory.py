@@ -146,7 +146,6 @@ class MemoryKv:
 
         Raises:
             StorageError: the store is closed.
-
         """
         self._check()
         return self._tables[family].get(key)
@@ -156,7 +155,6 @@ class MemoryKv:
 
         Raises:
             StorageError: the store is closed.
-
         """
         return next((key for key, _ in self.scan(family, start, end)), None)
 
@@ -167,7 +165,6 @@ class MemoryKv:
 
         Raises:
             StorageError: the store is closed.
-
         """
         self._check()
         if start >= end:
@@ -182,7 +179,6 @@ class MemoryKv:
 
         Raises:
             StorageError: the store is closed.
-
         """
         self._check()
         tables = self._tables
@@ -200,7 +196,6 @@ class MemoryKv:
 
         Raises:
             StorageError: the store is closed.
-
         """
         self._check()
         return self._writes
@@ -214,7 +209,6 @@ class MemoryKv:
 
         Raises:
             StorageError: the store is closed.
-
         """
         self._check()
 
@@ -223,7 +217,6 @@ class MemoryKv:
 
         Raises:
             StorageError: the store is closed.
-
         """
         self._check()
 

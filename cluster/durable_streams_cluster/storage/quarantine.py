@@ -60,7 +60,6 @@ def set_aside(directory: Path) -> Path:
 
     Raises:
         StorageError: it cannot be moved; nothing is lost.
-
     """
     try:
         number = next(number for number in range(1, 1000) if not (directory / f"damaged-{number}").exists())

@@ -18,7 +18,6 @@ class RaftLogStore:
 
         Raises:
             CorruptData: an entry is missing between the first and the last.
-
         """
         self._kv = kv
         low, high = keys.entry(0), keys.entry(keys.MAX_U64)

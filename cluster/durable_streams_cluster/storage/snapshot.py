@@ -82,7 +82,6 @@ class Sweep:
 
         Returns:
             Whether this was the last slice.
-
         """
         looked = 0
         while looked < max_keys:

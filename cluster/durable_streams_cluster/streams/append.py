@@ -44,7 +44,6 @@ def append(view: StreamView, commands: Sequence[Append], stamp: Stamp) -> tuple[
 
     Returns:
         An outcome for each, and what to write: nothing unless one at least is taken.
-
     """
     ref = view.find(commands[0].path)
     meta = view.meta(ref) if ref is not None else None

@@ -113,7 +113,6 @@ def remove(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[bool, li
 
     Returns:
         Whether it is only hidden; the writes; who to wake.
-
     """
     if meta.forks > 0:
         hidden = replace(meta, deleted=True, expiry_due=None)

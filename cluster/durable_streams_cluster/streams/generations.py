@@ -41,7 +41,6 @@ def after_loss(state: GroupState, drawn: int) -> GroupState:
 
     Raises:
         ValueError: there are no generations left, after some thousands of recoveries.
-
     """
     assert 0 <= drawn < LOST_GENERATIONS
     floor = state.generation_floor + 1 + LOST_GENERATIONS + drawn

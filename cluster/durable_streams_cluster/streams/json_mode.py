@@ -54,7 +54,6 @@ def record(body: bytes) -> bytes:
 
     Raises:
         InvalidJson: not UTF-8, not JSON, or nested too deeply.
-
     """
     _check_utf8(body)
     try:
@@ -96,7 +95,6 @@ def cutting(stored: bytes, count: int, most_steps: int) -> Generator[None, None,
 
     Raises:
         TooFar: that takes more steps than it may.
-
     """
     if count == 0:
         return 0

@@ -36,7 +36,6 @@ def parse(text: str) -> Offset:
 
     Raises:
         ValueError: not of the form ``digits_digits`` with 16 digits each; the sentinels are not offsets.
-
     """
     match = _FORM.fullmatch(text)
     if match is None:

@@ -22,7 +22,6 @@ def export(service: str) -> Callable[[], None]:
 
     Returns:
         What ends that, once the last spans have left or ``LAST_S`` have passed.
-
     """
     resource = Resource.create({"service.name": service}).merge(OTELResourceDetector().detect())
     provider, exporter = TracerProvider(resource=resource, shutdown_on_exit=False), OTLPSpanExporter()

@@ -27,7 +27,6 @@ def exported(service: str) -> Iterator[None]:
 
     Raises:
         ConfigError: OpenTelemetry is not installed.
-
     """
     if not service:
         yield

@@ -73,7 +73,6 @@ def unpack(payload: bytes) -> Packet:
 
     Raises:
         CorruptData: it is none that this build knows, or an entry was changed on its way.
-
     """
     try:
         packet = _decoder.decode(payload)

@@ -68,7 +68,6 @@ class Handlers:
         rpc: Answers one-shot RPCs.
         on_stale_data_dir: A peer rejected this node, with the given reason, because its data directory was rolled back.
         on_removed: A peer rejected this node because it was removed from the cluster.
-
     """
 
     on_payload: OnPayload
@@ -93,7 +92,6 @@ class Peers:
         backoff: How attempts are spread.
         limits: Bounds.
         certificates: What nodes show to each other; None: they speak without encryption.
-
     """
 
     def __init__(
@@ -228,7 +226,6 @@ class Peers:
 
         Raises:
             ValueError: The payload is larger than ``PeerLimits`` lets one of its kind be.
-
         """
         dialer = self._dialers.get((to, kind.lane))
         return dialer is not None and dialer.send(payload, kind)

@@ -86,7 +86,6 @@ async def start(
         folder: For this run of it.
         volumes: Where claims are.
         hosts: Names by address.
-
     """
     script = _prepare(pod, root, folder, volumes, hosts)
     log = folder / "log"

@@ -121,7 +121,6 @@ class Life(Rounds):
             answers: how many; then the load ends, and what is in flight with it.
             then: called at that moment, such as ``server.kill``; None: what is in flight is answered.
             meanwhile: runs beside the load, which ends with it.
-
         """
         asyncio.run(self._work(answers, then, meanwhile))
 

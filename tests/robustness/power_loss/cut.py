@@ -92,7 +92,6 @@ class Disk:
 
         Raises:
             JournalError: the shim missed something.
-
         """
         self.settle()
         return Model(self.before, self._journal, self._shim.root, self._shim.graveyard)

@@ -224,7 +224,6 @@ class Model:
 
         Raises:
             JournalError: the journal does not lead from there to here.
-
         """
         self.before = before
         self.root = root

@@ -95,7 +95,6 @@ class Shim:
             root: the folder to watch.
             aside: where the rules, the journal and the graveyard are, on the same file system and not below ``root``.
             journal: whether to keep a journal.
-
         """
         self.library = build()
         self.root = root

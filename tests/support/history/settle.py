@@ -16,7 +16,6 @@ def settle(ops: Iterable[Op], reads: Mapping[str, Op]) -> None:
     Args:
         ops: The history.
         reads: By path, a read of the whole stream that began when no operation was in flight any more.
-
     """
     for op in ops:
         read = reads.get(op.path)

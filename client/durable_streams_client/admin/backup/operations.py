@@ -137,7 +137,6 @@ async def take(copy: Copy, place: Place, began: datetime, moved: Moved, rate: in
     Raises:
         PlaceError: it cannot be stored.
         AdminError: the node has ended it.
-
     """
     made = copy.made
     # Several clusters share a place, and their schedules: idle ones have the same index, too.
@@ -234,7 +233,6 @@ def tidy(place: Place, keep: int, now: datetime, cluster: str) -> list[str]:
 
     Returns:
         The ids of those that are gone.
-
     """
     mark = f"{RUNNING}/{_mark(now, TIDY)}"
     place.put(mark, io.BytesIO(b""))

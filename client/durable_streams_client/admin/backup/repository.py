@@ -45,7 +45,6 @@ class Content:
         Args:
             begin: Opens it at a position.
             told: Makes of errors of reading what ``Place`` says.
-
         """
         self._begin, self._told = begin, told
         self._at, self._left = 0, AGAIN

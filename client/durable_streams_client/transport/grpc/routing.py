@@ -96,7 +96,6 @@ class NodeDiscovery:
             stub: gives that of a node, by its target.
             metadata: gives what goes with a call.
             on_leader: called with the target of the node that leads, whenever that is another one.
-
         """
         self._named = tuple(named)
         self._routes, self._stub, self._metadata, self._on_leader = routes, stub, metadata, on_leader

@@ -85,7 +85,6 @@ class GrpcTransport:
             token: who this is, if the server asks for that; a function is asked before each call.
             tls: whom to believe, and what to show; None: not encrypted.
             waits_for_room: try again what is refused because too much is under way; else OverloadedError at once.
-
         """
         self._waits_for_room = waits_for_room
         self._metadata = metadata_of(token)
@@ -234,7 +233,6 @@ class GrpcTransport:
 
         Raises:
             OSError: one cannot be read, or they do not belong together: those of before go on to count.
-
         """
         if self._tls is None or (files := self._tls.read()) == self._files:
             return False

@@ -121,7 +121,6 @@ class Writer:
             ClientClosedError: it is not sent.
             BadRequestError: its path is longer than any.
             TypeError, ValueError: the request has a value that no field takes.
-
         """
         if self._closed:
             raise errors.ClientClosedError("this client was closed")

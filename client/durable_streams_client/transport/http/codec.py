@@ -70,7 +70,6 @@ def quote_path(path: str) -> str:
 
     Raises:
         BadRequestError: The path has a dot segment, so the URL would resolve to another resource.
-
     """
     if not {".", ".."}.isdisjoint(path.split("/")):
         raise errors.BadRequestError(f"{path!r} has a '.' or '..' segment", "path")
@@ -83,7 +82,6 @@ def headers_for_all(token: Token | None, headers: RequestHeaders) -> Headers:
     Raises:
         ValueError: none of ``headers`` takes the place of what the protocol says.
         UnavailableError: ``token`` is a function that fails.
-
     """
     more = headers() if callable(headers) else headers
     named = {"authorization": f"Bearer {encoding.asked(token)}"} if token is not None else {}

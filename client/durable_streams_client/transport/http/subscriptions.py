@@ -134,7 +134,6 @@ def decode_jwks(body: bytes) -> list[types.SigningKey]:
 
     Raises:
         DurableStreamError: ``body`` is not a valid JWK set.
-
     """
     try:
         jwks = [each for each in json.loads(body)["keys"] if each.get("crv") == "Ed25519"]

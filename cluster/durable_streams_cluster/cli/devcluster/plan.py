@@ -64,7 +64,6 @@ def plan(count: int, data_dir: str, base_port: int) -> Plan:
 
     Raises:
         ConfigError: no such number of nodes, or no such ports.
-
     """
     if count not in COUNTS:
         raise ConfigError(f"--nodes {count}: {_why_not(count)}; it can be 1, 3 or 5")

@@ -131,7 +131,6 @@ class Children:
 
         Returns:
             Whether all ended well.
-
         """
         self._stopping = True
         for child in self._children:

@@ -66,7 +66,6 @@ class Responses:
         Raises:
             ClusterError: nothing is stored.
             RefusedError: neither.
-
         """
         response, expires_s = self._id(), self._clock.wall_ms() // 1000 + self._config.ttl_s
         await self._leases.hold()

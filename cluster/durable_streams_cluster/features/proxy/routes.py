@@ -101,7 +101,6 @@ class ProxyApi:
 
         Returns:
             Whose the response is. Who knows the secret is not known.
-
         """
         given = query.get("secret", "")
         if not given:

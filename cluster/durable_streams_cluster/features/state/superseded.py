@@ -85,7 +85,6 @@ class Void:
             end: in bytes.
             body: as it is stored.
             learned: it is among those that were learned, which are asked for in the same order; or it came before.
-
         """
         kept: list[bytes] = []
         count, self.is_strange = 0, False

@@ -100,7 +100,6 @@ def failed(lease: Lease, now_ms: int, luck: float, wake_id: str | None = None) -
         luck: From 0 to 1, at random.
         wake_id: Of another wake that takes its place: who was told of this one may be at work, and was silent for too
             long.
-
     """
     wake = lease.wake
     assert wake is not None

@@ -193,7 +193,6 @@ class Subscriptions:
 
         Returns:
             Whether the lease ended with work still pending. Until the next wake, a retry of that request succeeds.
-
         """
 
         def decide(known: Known) -> tuple[Change | None, bool]:

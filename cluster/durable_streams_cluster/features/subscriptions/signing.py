@@ -72,7 +72,6 @@ class Key:
 
         Raises:
             ValueError: This key did not sign the token, or the token has expired.
-
         """
         # PyJWT would read the system clock, so expiry is checked below.
         options: Any = dict.fromkeys(("verify_exp", "verify_nbf", "verify_iat"), False)

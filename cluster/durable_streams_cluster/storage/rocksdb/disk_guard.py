@@ -43,7 +43,6 @@ def make_room(database: Path, share: Share) -> bool:
 
     Raises:
         OSError: as the system says.
-
     """
     found = share.measure(database)
     if found.free < _OPENING + wal_bytes(database) and not found.few_files:
@@ -59,7 +58,6 @@ def make_hidden_room(database: Path, share: Share) -> bool:
 
     Raises:
         OSError: as the system says.
-
     """
     enough = share.measure(database).free >= _OPENING + wal_bytes(database)
     return enough and _give_room(database, share, 0)
@@ -148,7 +146,6 @@ class Room:
 
         Raises:
             OSError: as the system says.
-
         """
         failures = self._failures()
         if failures == self._errors:
@@ -182,7 +179,6 @@ class Room:
 
         Raises:
             OSError, Exception: as the system and RocksDB say.
-
         """
         if self._share is None:
             return None

@@ -94,7 +94,6 @@ def open_checked(path: Path, setup: Setup, durable_turn: int) -> tuple[Rdict, in
 
     Raises:
         CorruptData: it does not hold every turn up to ``durable_turn``, or RocksDB finds it damaged.
-
     """
     if not _is_used(path, durable_turn):
         # Nothing is there, or what a start left that did not come to its first keys: it need not even be sound.
@@ -120,7 +119,6 @@ def open_to_read(path: Path, setup: Setup, durable_turn: int) -> Rdict:
 
     Raises:
         CorruptData: as of ``open_checked``; or nothing was ever stored.
-
     """
     if not _is_used(path, durable_turn):
         raise CorruptData(f"{path} was never used: it holds nothing")
@@ -221,7 +219,6 @@ def _cut_manifest(path: Path, setup: Setup, durable_turn: int) -> bool:
 
     Returns:
         Whether it was cut.
-
     """
     manifest = read_current(path)
     at = min((at for at in (find_damage(manifest), find_pitfall(manifest)) if at is not None), default=None)

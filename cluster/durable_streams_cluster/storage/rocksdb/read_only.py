@@ -40,7 +40,6 @@ class RocksLook(RocksReader):
             DataDirLocked: another process holds it.
             CorruptData: something that was synced is missing or damaged, or nothing was ever stored.
             StorageError: it cannot be used.
-
         """
         directory = DataDir.open(path)
         try:

@@ -27,7 +27,6 @@ class RocksReader:
         Raises:
             CorruptData: the block that holds it is damaged.
             StorageError: the store failed or is closed.
-
         """
         if self._fault is not None:
             self._refuse()
@@ -46,7 +45,6 @@ class RocksReader:
         Raises:
             CorruptData: the block that holds it, or would, is damaged.
             StorageError: the store failed or is closed.
-
         """
         if self._fault is not None:
             self._refuse()
@@ -71,7 +69,6 @@ class RocksReader:
 
         Raises:
             StorageError: the store failed or is closed.
-
         """
         if self._fault is not None:
             self._refuse()

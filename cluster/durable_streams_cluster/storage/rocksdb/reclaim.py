@@ -94,7 +94,6 @@ def choose(waiting: Sequence[Range], files: Iterable[File], spare: int = 0) -> l
         files: all there are.
         spare: so many bytes of files of which less is dead may be rewritten, too, those first that free most; and one
             range in any case.
-
     """
     tables = _Tables(files)
     around = [tables.around(dead) for dead in waiting]

@@ -111,7 +111,6 @@ class RocksKv(RocksReader):
             DataDirLocked: another process holds the directory.
             CorruptData: something that was synced is missing or damaged; nothing was changed.
             StorageError: the directory or the database cannot be used.
-
         """
         shares = MemoryShares.of(memory_budget)
         flush_bytes = flush_bytes or shares.flush_bytes
@@ -167,7 +166,6 @@ class RocksKv(RocksReader):
         Raises:
             WriteStalled: nothing was written: RocksDB is behind, a flush runs, or one is overdue.
             StorageError: the outcome is unknown, or the store failed before or is closed.
-
         """
         if self._fault is not None:
             self._refuse()
@@ -228,7 +226,6 @@ class RocksKv(RocksReader):
 
         Raises:
             StorageError: what is durable is unknown, or the store failed before or is closed.
-
         """
         with self._disk:
             return self._sync(record=False)
@@ -258,7 +255,6 @@ class RocksKv(RocksReader):
 
         Raises:
             StorageError: what is durable is unknown, or the store failed before or is closed.
-
         """
         with self._disk, self._gate:
             self._sync(record=True)
@@ -280,7 +276,6 @@ class RocksKv(RocksReader):
         Raises:
             OSError: it cannot be made; nothing is lost.
             StorageError: as of ``sync``.
-
         """
         with self._disk, self._gate:
             self._sync(record=True)
@@ -311,7 +306,6 @@ class RocksKv(RocksReader):
         Raises:
             CorruptData: RocksDB found damage while it rewrote files.
             StorageError: its own threads failed otherwise, the disk cannot be looked at, or the store failed before.
-
         """
         with self._disk:
             if self._fault is not None:
@@ -338,7 +332,6 @@ class RocksKv(RocksReader):
 
         Raises:
             StorageError: as of ``sync``.
-
         """
         with self._reclaiming:
             data = self._families[Family.DATA]
@@ -371,7 +364,6 @@ class RocksKv(RocksReader):
 
         Raises:
             StorageError: the last sync failed; all was let go of nevertheless.
-
         """
         with self._disk, self._gate:
             if self._closed:
@@ -399,7 +391,6 @@ class RocksKv(RocksReader):
 
         Raises:
             StorageError: the store failed or is closed.
-
         """
         if self._fault is not None:
             self._refuse()

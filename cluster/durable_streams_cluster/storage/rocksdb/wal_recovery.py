@@ -66,7 +66,6 @@ def check_turns(keys: Sequence[bytes], manifest: Path, logs: Sequence[str] = ())
 
     Raises:
         CorruptData: turns are missing between turns that are there.
-
     """
     found = [int.from_bytes(key, "big") - TURNS_KEPT for key in keys]
     newest = found[-1] if found else 0
@@ -91,7 +90,6 @@ def check_families(turns: Mapping[str, bytes | None], newest: int, manifest: Pat
 
     Raises:
         CorruptData: some family ends at another turn than the store.
-
     """
     if newest == 0 and all(turn is None for turn in turns.values()):
         return
@@ -110,7 +108,6 @@ def read_current(path: Path) -> Path:
     Raises:
         CorruptData: the content is none that RocksDB writes, or what it names is not there.
         OSError: as the system says.
-
     """
     current = path / "CURRENT"
     content = current.read_bytes()
@@ -135,7 +132,6 @@ def find_pitfall(path: Path) -> int | None:
 
     Raises:
         OSError: as the system says.
-
     """
     with path.open("rb") as file:
         start = 0
@@ -164,7 +160,6 @@ def find_damage(path: Path) -> int | None:
 
     Raises:
         OSError: as the system says.
-
     """
     with path.open("rb") as file:
         start = 0
@@ -233,7 +228,6 @@ class DurableTurn:
         Raises:
             CorruptData: it is missing beside a database, or no record in it is sound.
             OSError: as the system says.
-
         """
         if not path.exists():
             if database.exists():
@@ -253,7 +247,6 @@ class DurableTurn:
 
         Raises:
             OSError: as the system says; fatal, for what is on disk is unknown.
-
         """
         assert self._handle is not None, "closed"
         # The older record is overwritten; the newer one stays whole whatever happens to this write.
@@ -269,7 +262,6 @@ class DurableTurn:
 
         Raises:
             OSError: as the system says; fatal.
-
         """
         self._write(turn, _NOTE)
 
