@@ -179,9 +179,17 @@ def _decode_info(document: Any) -> SubscriptionInfo:
         pending=bool(document.get("pending")),
         holder=holder if isinstance(holder, str) else None,
         generation=document.get("generation", 0),
-        created_at_ms=codec.unix_ms(document.get("created_at")) or 0,
+        created_at_ms=_created_at_ms(document),
         signing_key_id=signing.get("kid"),
     )
+
+
+def _created_at_ms(document: Any) -> int:
+    """Return the creation time, or 0 if another server omits it or uses another format."""
+    try:
+        return codec.unix_ms(document.get("created_at")) or 0
+    except (TypeError, ValueError):
+        return 0
 
 
 def _decode_error(response: codec.Answer) -> errors.DurableStreamError:
