@@ -1,7 +1,6 @@
-"""Tells webhooks over HTTP. What that takes is loaded when the first one is told: most nodes never tell any."""
+"""The webhook sender. It imports the HTTP client on first use, because most nodes never send a webhook."""
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from durable_streams_cluster.features.subscriptions.dispatcher import (
     AT_A_TIME,
@@ -20,7 +19,7 @@ class Webhooks:
     """Those that a cluster may tell."""
 
     def __init__(self, patterns: tuple[str, ...]) -> None:
-        """``patterns``: of ``proxy.allowed``."""
+        """``patterns``: of ``egress.allowlist``."""
         self._patterns = patterns
         self._allowed: Allowed | None = None
         self._upstreams: Upstreams | None = None
@@ -30,35 +29,38 @@ class Webhooks:
         return self._know().target(url) is not None
 
     def host_of(self, url: str) -> str:
-        """See ``runtime.waking.Hooks``."""
+        """See ``dispatcher.Hooks``."""
         target = self._know().target(url)
         return target.host if target is not None else ""
 
     def _know(self) -> "Allowed":
         if self._allowed is None:
-            self._allowed = _part("allowlist").Allowed(self._patterns)
+            from durable_streams_cluster.egress import allowlist
+
+            self._allowed = allowlist.Allowed(self._patterns)
         return self._allowed
 
     async def ask(self, url: str, headers: dict[str, str], body: bytes) -> Answered:
-        """See ``runtime.waking.Hooks``. No redirect is followed."""
+        """See ``dispatcher.Hooks``. No redirect is followed."""
         target = self._know().target(url)
         if target is None:
             raise Unreached("the setting webhooks.allow does not let it in any more")
-        failed, unreached = _part("client").UpstreamError, _part("client").UpstreamUnreached
+        from durable_streams_cluster.egress import client
+
         if self._upstreams is None:
-            self._upstreams = _part("client").HttpUpstreams(AT_A_TIME)
+            self._upstreams = client.HttpUpstreams(AT_A_TIME)
         sent = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
         try:
             reply = await self._upstreams.ask("POST", target, sent, body)
-        except failed as error:
-            raise (Unreached if isinstance(error, unreached) else Unanswered)(str(error)) from None
+        except client.UpstreamError as error:
+            raise (Unreached if isinstance(error, client.UpstreamUnreached) else Unanswered)(str(error)) from None
         told = b""
         try:
             async for piece in reply.pieces():
                 told += piece
                 if len(told) > MOST_ANSWER:
                     break
-        except failed as error:
+        except client.UpstreamError as error:
             raise Unanswered(str(error)) from None
         finally:
             reply.close()
@@ -68,7 +70,3 @@ class Webhooks:
         """End every connection."""
         if self._upstreams is not None:
             await self._upstreams.aclose()
-
-
-def _part(name: str) -> Any:
-    return importlib.import_module(f"durable_streams_cluster.egress.{name}")
