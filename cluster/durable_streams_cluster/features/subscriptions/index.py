@@ -1,7 +1,7 @@
 """What a node knows of all subscriptions: their logs, and what there is to do in each (PROTOCOL 6, 7).
 
 Every node knows it, from what it stores itself; whoever comes to lead need not learn it first. Nobody looks through
-subscriptions for an append: whom a path concerns is found by the path (``wakes.patterns``), and what is to do is kept.
+subscriptions for an append: whom a path concerns is found by the path (``patterns``), and what is to do is kept.
 """
 
 import asyncio
