@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import secrets
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
@@ -52,7 +53,8 @@ async def streams_in(directory: Path) -> AsyncIterator[tuple[LocalStreams, Drive
     def fatal(error: BaseException) -> None:
         raise error
 
-    replica = alone(kv, Now(clock.steady_ms(), clock.wall_ms()))
+    # Random, as in a real node: writes that reuse the run ID stored in a fixture would be dropped as duplicates.
+    replica = alone(kv, Now(clock.steady_ms(), clock.wall_ms()), run_id=secrets.randbits(63))
     driver = new_driver(replica, kv, clock, on_fatal=fatal)
     try:
         yield await start_driver(driver), driver

@@ -24,7 +24,7 @@ class Clocks:
         self._steady_ms, self.own_ms = steady_ms, wall_ms
 
     def heard(self, node: NodeId, wall_ms: int) -> None:
-        """Another member's clock shows this; 0: it is of a build that does not say, and taken to agree."""
+        """Another member's clock shows this; 0: it has not read its clock yet, and is taken to agree."""
         self._began_ms[node] = wall_ms - self._steady_ms if wall_ms else None
 
     def is_doubted(self, voters: Collection[NodeId], steady_ms: int, wall_ms: int) -> bool:

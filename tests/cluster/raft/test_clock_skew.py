@@ -20,7 +20,7 @@ NOW_MS = 1_700_000_000_000
         ({N2: 3_600_000, N3: None}, False),
         ({N4: 3_600_000}, False),
     ],
-    ids=["nobody said", "all agree", "it is alone", "another is", "one of two", "an older build agrees", "no voter"],
+    ids=["nobody said", "all agree", "it is alone", "another is", "one of two", "unknown clock agrees", "no voter"],
 )
 def test_a_majority_has_the_same_time(ahead_ms: dict[NodeId, int | None], *, doubted: bool) -> None:
     clocks = Clocks(N1)

@@ -24,19 +24,25 @@ from durable_streams_cluster.streams.outcomes import Outcome
 _lives = itertools.count(1)
 
 
-def alone(kv: KvView, now: Now) -> Replica:
+def alone(kv: KvView, now: Now, run_id: int = 0) -> Replica:
     """A replica that is its own group, in a new life."""
-    return of_group(kv, now, "n1", ("n1",))
+    return of_group(kv, now, "n1", ("n1",), run_id=run_id)
 
 
 def of_group(
-    kv: KvView, now: Now, name: str, voters: tuple[str, ...], directory: int = 0, level: int = FEATURE_LEVEL
+    kv: KvView,
+    now: Now,
+    name: str,
+    voters: tuple[str, ...],
+    directory: int = 0,
+    level: int = FEATURE_LEVEL,
+    run_id: int = 0,
 ) -> Replica:
     """A replica in a new life; of several, the first stands first. ``level``: that of its build."""
     identity = ReplicaIdentity(
         node=NodeId(name),
         initial_membership=Membership.of(*voters),
-        run_id=next(_lives),
+        run_id=run_id or next(_lives),
         instance_id=directory,
         max_feature_level=level,
     )
