@@ -36,11 +36,11 @@ only-events = "on"
 """
 EARLY = """
 import sys
-from durable_streams_client.cli import main
-from durable_streams_cluster.runtime import compaction
+from durable_streams_client.cli.main import main
+from durable_streams_cluster.features.state import compactor
 
-assert compaction.SETTLED_MS > 1000
-compaction.SETTLED_MS = 1000
+assert compactor.SETTLED_MS > 1000
+compactor.SETTLED_MS = 1000
 sys.exit(main())
 """
 HERE = Path(__file__).parent

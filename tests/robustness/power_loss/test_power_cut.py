@@ -214,7 +214,7 @@ def test_every_byte_of_the_store_is_seen(tmp_path: Path) -> None:
         tmp_path,
         """
 from pathlib import Path
-from tests.storage.crashes import write, reopen
+from tests.cluster.storage.crashes import write, reopen
 for _ in range(3):
     kv = reopen(Path("kv"))
     for _ in range(6):

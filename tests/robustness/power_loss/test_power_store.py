@@ -22,8 +22,8 @@ pytestmark = pytest.mark.nightly(part="crash")
 PROGRAM = """
 import os, signal, sys
 from pathlib import Path
-from durable_streams_cluster.storage.rocks import RocksKv
-from tests.storage.crashes import MIB, Hand, write
+from durable_streams_cluster.storage.rocksdb.store import RocksKv
+from tests.cluster.storage.crashes import MIB, Hand, write
 
 kv = RocksKv.open(Path(sys.argv[1]), memory_budget=16 * MIB, flush_bytes=4 * MIB, clock=Hand())
 for step in (kv.sync, kv.flush, kv.sync, kv.flush, kv.sync):
