@@ -26,6 +26,9 @@ BIN = $(VENV)/bin
 PIP_INSTALL = $(BIN)/python -m pip --disable-pip-version-check --quiet install
 UV_INSTALL = $(BIN)/uv pip install --quiet --python $(BIN)/python
 PYTEST = $(BIN)/python -m pytest
+INTEGRATION = (integration or slow) and not nightly
+# Fails a test that hangs for this many seconds, and prints its stack. pytest-xdist replaces the worker.
+ABORT_AFTER = -o faulthandler_timeout=$(1) -o faulthandler_exit_on_timeout=true
 # Runs the tests marked nightly(part="NAME"), in the recipe of the target nightly-NAME.
 NIGHTLY = $(PYTEST) -m 'nightly(part="$(@:nightly-%=%)")' --durations 5 $(ARGS)
 # Checks for programs, given as PROGRAM=DEBIAN-PACKAGE.
@@ -83,8 +86,8 @@ test: preflight node ## Lint, types, unit tests, 20 simulation seeds, the offici
 
 test-integration: preflight node helm-binaries ## Tests that start processes or are slow, and a fault smoke test; needs root
 	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS)
-	$(PYTEST) -m '(integration or slow) and not nightly and not serial' -n 3 --dist worksteal --durations 10 $(ARGS)
-	$(PYTEST) -m '(integration or slow) and not nightly and serial' --durations 5 $(ARGS)
+	$(PYTEST) -m '$(INTEGRATION) and not serial' -n 3 --dist worksteal --durations 10 $(call ABORT_AFTER,600) $(ARGS)
+	$(PYTEST) -m '$(INTEGRATION) and serial' --durations 5 $(ARGS)
 
 test-nightly: preflight node ## Everything else, in the parts below; needs root (PART="chaos crash")
 	@failed=; for part in $(PART); do \
@@ -160,7 +163,7 @@ types: dev ## Run mypy in strict mode on the packages, examples and benchmarks
 
 unit: dev ## Run the unit tests (ARGS="-k raft --seeds 500")
 	PYTEST_DEBUG_TEMPROOT="$$(sh tests/preflight.sh --tmpfs || echo "$$PYTEST_DEBUG_TEMPROOT")" \
-		$(PYTEST) -m 'not (integration or slow or nightly)' -n 2 --dist worksteal $(ARGS)
+		$(PYTEST) -m 'not (integration or slow or nightly)' -n 2 --dist worksteal $(call ABORT_AFTER,120) $(ARGS)
 
 sim: dev ## Run production nodes under simulated faults (SEEDS=10000 FROM=0; ARGS="--seed 7" replays one)
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --from $(FROM) $(ARGS)

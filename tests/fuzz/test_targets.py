@@ -41,6 +41,7 @@ def finding(target: Target, rounds: int = 1) -> str | None:
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
 def test_a_target_holds(name: str) -> None:
     found = finding(TARGETS[name])
@@ -140,6 +141,7 @@ def test_distilling_keeps_what_reaches_further(tmp_path: Path, monkeypatch: pyte
     assert target.corpus() == [b"a", b"%zy"]
 
 
+@pytest.mark.slow
 def test_a_campaign_reports_what_it_tried() -> None:
     command = [
         sys.executable,

@@ -111,6 +111,7 @@ async def race(order: tuple[str, ...], sizes: tuple[int, ...], before: tuple[str
     assert kinds(again) == [b"G"], "nothing of what was deleted is kept"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operations", RACES, ids=", ".join)
 def test_forks_that_race_with_deletes_are_counted_right(operations: tuple[str, ...]) -> None:
     """References counted apart from the streams, elsewhere: data was kept for ever, or taken from under a fork."""

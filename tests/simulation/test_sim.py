@@ -21,6 +21,7 @@ from tests.simulation.world import LEAST_ACKED, LEAST_FAULTS, World, run, simula
 from tests.support.kv import has
 
 
+@pytest.mark.slow
 def test_the_same_seed_is_the_same_run_in_another_process() -> None:
     """Whatever the order of sets there."""
     shown = [
@@ -37,6 +38,7 @@ def test_the_same_seed_is_the_same_run_in_another_process() -> None:
     assert shown[0] == shown[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [3, 4, 5])
 def test_a_seed_has_no_violation(number: int) -> None:
     result = run(number)
@@ -45,6 +47,7 @@ def test_a_seed_has_no_violation(number: int) -> None:
     assert result.faults >= LEAST_FAULTS
 
 
+@pytest.mark.slow
 def test_the_slowest_world_has_the_time_for_its_writes() -> None:
     """Entry by entry over the slowest links: this one came to 485, with the cluster as fast as its links let it be."""
     with simulated() as loop:
@@ -54,6 +57,7 @@ def test_the_slowest_world_has_the_time_for_its_writes() -> None:
     assert run(7352).wrong == []
 
 
+@pytest.mark.slow
 def test_a_seed_leaves_no_world_behind(caplog: pytest.LogCaptureFixture) -> None:
     """Each has some 8 MB, and a process runs thousands."""
     caplog.set_level(logging.CRITICAL + 1)  # pytest keeps what is logged, with all that an exception knows.
@@ -181,6 +185,7 @@ def test_everything_waiting_is_a_deadlock() -> None:
     loop.close()
 
 
+@pytest.mark.slow
 def test_marks_that_are_hardly_seen_are_told() -> None:
     summary = runs.Summary()
     result = run(3)

@@ -151,6 +151,7 @@ ODD = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "key"), [(None, "id"), (User, "id"), (Whole, "id"), (Model, "user_id")])
 @given(st.lists(USUAL | USUAL | ODD | JSON, max_size=8))
 def test_pages_are_read_fast_as_they_are_with_patience(model: Any, key: str, messages: list[Any]) -> None:

@@ -98,6 +98,7 @@ LOADS = {f"{rate} a second": partial(by_their_clock, a_second=rate) for rate in 
 LOADS |= {f"{ms} ms away": partial(in_turn, writers=16, away_s=ms / 1000) for ms in (5, 10, 20, 100)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load", LOADS)
 def test_others_hardly_pay_for_it(load: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> float:

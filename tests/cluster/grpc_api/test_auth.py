@@ -79,6 +79,7 @@ async def test_what_gateways_keep_for_themselves_takes_a_grant_of_its_own() -> N
         await it.stub.Create(request, metadata=token("all:__ds/"))
 
 
+@pytest.mark.slow
 @looped
 async def test_a_client_gets_a_new_token_before_the_old_one_ends() -> None:
     """Its calls that go on and on are made anew then, and nothing of them is refused."""

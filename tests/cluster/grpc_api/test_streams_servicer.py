@@ -307,6 +307,7 @@ async def taken(call: Any) -> pb.Page | pb.Error:
     return page
 
 
+@pytest.mark.slow
 def test_many_small_appends_make_a_page_that_is_larger_than_its_data() -> None:
     limits = replace(Limits(), max_append_bytes=MIB)
 
@@ -347,6 +348,7 @@ def test_clients_are_told_which_nodes_there_are_and_who_leads_until_the_node_goe
     run(play())
 
 
+@pytest.mark.slow
 def test_a_gateway_may_follow_thousands_of_streams_on_one_connection() -> None:
     async def play() -> None:
         async with served() as it:

@@ -17,6 +17,7 @@ from tests.cluster.http_server.harness import until
 from tests.cluster.transport.harness import run
 
 
+@pytest.mark.slow
 def test_one_message_of_very_many_requests_waits_for_its_reader() -> None:
     async def play() -> None:
         async with served() as it:

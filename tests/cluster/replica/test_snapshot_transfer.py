@@ -20,6 +20,7 @@ from tests.cluster.replica.lagging_follower import NOT_HEARD_TICKS, agree, far_b
 SLOW_TICKS = WINDOW_BYTES // SLOW_BYTES
 
 
+@pytest.mark.slow
 def test_a_broken_connection_costs_what_was_under_way_only() -> None:
     trio = lagging(4000)
     far_behind(trio, 6)
@@ -32,6 +33,7 @@ def test_a_broken_connection_costs_what_was_under_way_only() -> None:
     agree(trio)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reached", [0, 6])
 def test_who_cannot_be_reached_is_sent_one_piece_a_tick(reached: int) -> None:
     """Each is lost at once, which must not make another turn: the leader would do nothing else."""
@@ -56,6 +58,7 @@ def test_who_cannot_be_reached_is_sent_one_piece_a_tick(reached: int) -> None:
     agree(trio)
 
 
+@pytest.mark.slow
 def test_an_answer_that_was_lost_is_given_again() -> None:
     trio = lagging(4000)
     trio.passes = lambda sender, to, message: not (isinstance(message, ChunkTaken) and message.number > 4)
@@ -71,6 +74,7 @@ def test_an_answer_that_was_lost_is_given_again() -> None:
     agree(trio)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reached", [0, 1, 6])
 def test_who_was_started_anew_in_the_middle_gets_another_attempt_at_once(reached: int) -> None:
     trio = lagging(4000)
@@ -84,6 +88,7 @@ def test_who_was_started_anew_in_the_middle_gets_another_attempt_at_once(reached
     agree(trio)
 
 
+@pytest.mark.slow
 def test_a_snapshot_leaves_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshots, "BYTES_PER_TICK", 300_000)
     trio = lagging(4000)
@@ -143,6 +148,7 @@ def test_a_large_piece_is_not_sent_again_while_it_is_under_way() -> None:
     assert len({each.number for each in under_way}) < len(under_way)
 
 
+@pytest.mark.slow
 def test_pieces_that_were_dropped_without_a_word_are_sent_again() -> None:
     trio = lagging(4000)
     far_behind(trio, 6)
@@ -153,6 +159,7 @@ def test_pieces_that_were_dropped_without_a_word_are_sent_again() -> None:
     agree(trio)
 
 
+@pytest.mark.slow
 def test_what_came_while_the_store_took_no_write_is_taken_then() -> None:
     """Ticks went on, so the node knew no leader any more, and dropped pieces that came before the next heartbeat."""
     trio = lagging(4000)
@@ -175,6 +182,7 @@ def test_what_came_while_the_store_took_no_write_is_taken_then() -> None:
     agree(trio)
 
 
+@pytest.mark.slow
 def test_who_is_gone_for_good_is_given_up_though_it_hardly_got_anything() -> None:
     trio = lagging(4000)
     far_behind(trio, 1)

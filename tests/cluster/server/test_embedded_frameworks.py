@@ -17,6 +17,8 @@ from durable_streams_cluster import EmbeddedNode
 from tests.cluster.http_server.harness import until
 from tests.cluster.transport.harness import run
 
+pytestmark = pytest.mark.slow
+
 TEXT = {"content-type": "text/plain"}
 App = Callable[..., Any]
 

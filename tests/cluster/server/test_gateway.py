@@ -132,6 +132,7 @@ def test_it_is_ready_when_the_cluster_answers() -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_without_a_cluster_it_says_so_and_refuses(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
     monkeypatch.setattr(stand_alone, "UNSERVED_S", 0.5)
     monkeypatch.setattr(stand_alone, "PATIENCE_S", 0.1)

@@ -4,6 +4,7 @@ import json
 from itertools import accumulate
 from typing import Any
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -57,6 +58,7 @@ def seen(*parts: Appends) -> Folded:
     return found
 
 
+@pytest.mark.slow
 @given(APPENDS, st.integers(0, 12), st.integers(0, 12), st.integers(0, 12))
 @settings(max_examples=500)
 @example([[change("upsert", "t", "1", {"a": 1})], [change("delete", "t", "1")], [{"say": "hi"}]], 1, 2, 1)

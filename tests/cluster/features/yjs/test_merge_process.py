@@ -14,6 +14,8 @@ from tests.client.yjs.writers import Writer, seen
 from tests.cluster.auth.factories import looped
 from tests.support.virtual_time_node import settle
 
+pytestmark = pytest.mark.integration
+
 UPDATES = list[bytes]()
 WRITER = Writer(1, UPDATES)
 for _ in range(3):
