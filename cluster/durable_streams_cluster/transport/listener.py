@@ -86,11 +86,6 @@ class Listener:
         """Of payloads, by sender."""
 
     @property
-    def senders(self) -> set[NodeId]:
-        """Peers whose Raft stream is open here."""
-        return {node for node, lane in self._streams if lane is Lane.RAFT}
-
-    @property
     def places(self) -> dict[NodeId, Address]:
         """Where those listen whose streams are open here, as they say."""
         return {sender.node: parse_address(sender.address) for sender, _ in self._streams.values() if sender.address}
