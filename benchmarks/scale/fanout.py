@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import os
 import subprocess
 import sys
 import time
@@ -15,7 +14,7 @@ from benchmarks.loadgen.workloads import MARK, ROOT, SIZE
 from benchmarks.loadgen.wrk import LoadError
 from benchmarks.scale.results import Lines, line
 from benchmarks.suite.cases import Figures
-from tests.support.server_process import Server, running_server
+from tests.support.server_process import Server, cpu_s, running_server
 
 STREAMS, EACH = 100, 100
 LASTS_S = 10.0
@@ -24,12 +23,6 @@ LIMIT_S = 300.0
 """Until all is delivered: also what is far too much is, late."""
 RATES = (10, 5, 2)
 """Appends a second, to each stream: the first is what is wanted."""
-
-
-def processor_s(pid: int) -> float:
-    """Processor time that a process has taken."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 async def write(port: int, prefix: str, streams: int, per_second: int, until: subprocess.Popen[str]) -> str:
@@ -65,9 +58,9 @@ def talk(server: Server, streams: int, each: int, per_second: int) -> Figures:
         assert child.stdout is not None
         if child.stdout.readline() != "ready\n":
             raise LoadError("the readers were not let in")
-        before, begun = processor_s(server.process.pid), time.monotonic()
+        before, begun = cpu_s(server.process.pid), time.monotonic()
         result = json.loads(asyncio.run(write(port, prefix, streams, per_second, child)).removeprefix("result "))
-        taken = processor_s(server.process.pid) - before
+        taken = cpu_s(server.process.pid) - before
     if result["delivered"] != streams * each * per_second * LASTS_S:
         raise LoadError(f"only {result['delivered']} messages were delivered")
     return {

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import http.client
 import json
-import os
 import re
 import statistics
 import sys
@@ -24,7 +23,7 @@ from durable_streams_client._internal import lib0
 from durable_streams_cluster.features.yjs.update_codec import TEXT, Piece, write
 from tests.support import npm
 from tests.support.cluster_process import running_cluster
-from tests.support.server_process import LOOPBACK, running_server
+from tests.support.server_process import LOOPBACK, cpu_s, running_server
 
 OPEN_MS, STALL_MS, SEEN_MS, CORE = 1000, 50, 200, 0.2
 """Until a document is open; what an append elsewhere waits for it; until all see a cursor; what a thousand take."""
@@ -168,12 +167,6 @@ async def cursors(
     with contextlib.suppress(asyncio.CancelledError):
         await asyncio.gather(*speaking, *listening)
     return [each for person in people for each in person.late], cores
-
-
-def cpu_s(pid: int) -> float:
-    """Processor time that a process took."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def create(port: int) -> None:

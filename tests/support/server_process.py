@@ -99,6 +99,12 @@ def most_resident_mb(pid: int) -> float:
     return _status_mb(pid, "VmHWM")
 
 
+def cpu_s(pid: int) -> float:
+    """Return the user and system CPU time of a process, in seconds."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
 def _status_mb(pid: int | str, field: str) -> float:
     status = Path(f"/proc/{pid}/status").read_text()
     return int(status.split(f"{field}:")[1].split()[0]) / 1024
