@@ -24,13 +24,6 @@ def server() -> Iterator[Server]:
         yield one
 
 
-@pytest.fixture(params=["grpc", "http"])
-def target(request: pytest.FixtureRequest, server: Server) -> str:
-    if request.param == "http":
-        return f"http://{LOOPBACK}:{server.ports['http']}"
-    return f"{LOOPBACK}:{server.ports['grpc']}"
-
-
 def play(target: str, script: Script, **settings: Any) -> None:
     async def main() -> None:
         async with asyncio.timeout(60), Client(target, **settings) as client:

@@ -4,7 +4,6 @@ import asyncio
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
 from concurrent.futures import Future
 from typing import Any
 from uuid import uuid4
@@ -14,15 +13,9 @@ import pytest
 from durable_streams_client import ProducerLimits
 from durable_streams_client import errors as e
 from durable_streams_client.sync import Client, _next
-from tests.support.server_process import LOOPBACK, Server, running_server
+from tests.support.server_process import LOOPBACK, Server
 
 pytestmark = pytest.mark.integration
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[Server]:
-    with running_server("--in-memory") as one:
-        yield one
 
 
 def test_the_same_without_an_event_loop(server: Server) -> None:

@@ -74,15 +74,9 @@ def _render(
     return tuple(document for document in yaml.safe_load_all(text) if document is not None)
 
 
-def one(objects: Iterable[Object], kind: str, name: str = "", component: str = "") -> Object:
-    """The object of this kind, name and component."""
-    found = [
-        each
-        for each in objects
-        if each["kind"] == kind
-        and (not name or each["metadata"]["name"] == name)
-        and (not component or each["metadata"]["labels"].get("app.kubernetes.io/component") == component)
-    ]
+def one(objects: Iterable[Object], kind: str, name: str = "") -> Object:
+    """The object of this kind and name."""
+    found = [each for each in objects if each["kind"] == kind and (not name or each["metadata"]["name"] == name)]
     assert len(found) == 1, [(each["kind"], each["metadata"]["name"]) for each in found]
     return found[0]
 

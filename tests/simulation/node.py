@@ -401,6 +401,3 @@ class Node:
         self.disk.wipe()
         self.marked = False
         self.world.marks["repaired"] += 1
-
-
-__all__ = ["LIMITS", "BrokenConnection", "Life", "Node"]

@@ -73,9 +73,9 @@ async def done(_: Told) -> bytes:
 
 
 @contextlib.asynccontextmanager
-async def hooks(port: int = 0) -> AsyncIterator[Hooks]:
+async def hooks() -> AsyncIterator[Hooks]:
     found = Hooks()
-    server = await asyncio.start_server(found.serve, LOOPBACK, port, limit=1 << 24)
+    server = await asyncio.start_server(found.serve, LOOPBACK, 0, limit=1 << 24)
     found.url = f"http://{LOOPBACK}:{server.sockets[0].getsockname()[1]}/hook"
     try:
         yield found

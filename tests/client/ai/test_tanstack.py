@@ -1,7 +1,6 @@
 """What a page with TanStack AI sends, and what it begins with."""
 
 import asyncio
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -14,18 +13,12 @@ from durable_streams_client.ai.tanstack import fold, message_echo_chunks, saniti
 from durable_streams_client.ai.writer import STOP
 from durable_streams_client.errors import PermissionDeniedError
 from tests.client.ai.apps import Answer, page, play
-from tests.support.server_process import Server, running_server
+from tests.support.server_process import Server
 
 pytestmark = pytest.mark.integration
 
 RUN = {"threadId": "t", "runId": "r"}
 BEGIN = ({"type": "RUN_STARTED", **RUN}, {"type": "TEXT_MESSAGE_START", "messageId": "a", "role": "assistant"})
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[Server]:
-    with running_server("--in-memory") as one:
-        yield one
 
 
 def said(text: str) -> dict[str, Any]:

@@ -1,7 +1,6 @@
 """The routes of a page with Vercel's AI SDK."""
 
 import math
-from collections.abc import Iterator
 from datetime import date
 from typing import Any
 
@@ -12,17 +11,11 @@ from starlette.responses import Response
 from durable_streams_client import Client
 from durable_streams_client.ai import UIMessageStreams
 from tests.client.ai.apps import Answer, messages, page, play
-from tests.support.server_process import Server, running_server
+from tests.support.server_process import Server
 
 pytestmark = pytest.mark.integration
 
 READ = "/streams"
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[Server]:
-    with running_server("--in-memory") as one:
-        yield one
 
 
 def app_of(chats: UIMessageStreams, answers: list[Answer], mode: Any = "immediate") -> FastAPI:

@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 
 import pytest
 
@@ -19,23 +18,11 @@ from durable_streams_client.cli.bench import PHASES, Measured, as_json, as_text,
 from durable_streams_client.sync import Client
 from durable_streams_client.types import AppendRequest, AppendResult, CreateRequest, CreateResult, Page
 from tests.client.fake_transport import FakeTransport, client_of
-from tests.support.server_process import LOOPBACK, Server, running_server
+from tests.support.server_process import LOOPBACK, Server
 
 FEW = ("--seconds", "60", "--count", "40")
 """Ended by the count, however slow the machine is."""
 EMPTY = f"{0:016d}_{0:016d}"
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[Server]:
-    with running_server("--in-memory") as one:
-        yield one
-
-
-@pytest.fixture(params=["grpc", "http"])
-def target(request: pytest.FixtureRequest, server: Server) -> str:
-    scheme = "http://" if request.param == "http" else ""
-    return f"{scheme}{LOOPBACK}:{server.ports[request.param]}"
 
 
 def paths(target: str) -> list[str]:

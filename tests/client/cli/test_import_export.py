@@ -4,7 +4,6 @@ import os
 import pty
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from uuid import uuid4
 
@@ -17,12 +16,6 @@ from tests.support.server_process import LOOPBACK, Server, running_server
 
 BYTES = (b"one\n", b"\xff\x00", "t\u00e9xt".encode())
 MESSAGES = (b'{"a": 1},[2]', b'"x,]\\"y"')
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[Server]:
-    with running_server("--in-memory") as one:
-        yield one
 
 
 def page(bodies: tuple[bytes, ...], content_type: str, stream: str = "1-1") -> Page:

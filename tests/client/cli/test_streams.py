@@ -7,30 +7,18 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
 
 from durable_streams_client.cli import main
-from tests.support.server_process import LOOPBACK, Server, running_server
+from tests.support.server_process import LOOPBACK, Server
 
 pytestmark = pytest.mark.integration
 
 Run = Callable[..., tuple[int, str, str]]
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[Server]:
-    with running_server("--in-memory") as one:
-        yield one
-
-
-@pytest.fixture(params=["grpc", "http"])
-def target(request: pytest.FixtureRequest, server: Server) -> str:
-    scheme = "http://" if request.param == "http" else ""
-    return f"{scheme}{LOOPBACK}:{server.ports[request.param]}"
 
 
 @pytest.fixture

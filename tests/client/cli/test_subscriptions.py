@@ -1,24 +1,18 @@
 """Subscriptions from a shell, against a node."""
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
 
 from durable_streams_client.cli import main
-from tests.support.server_process import LOOPBACK, Server, running_server
+from tests.support.server_process import LOOPBACK, Server
 
 pytestmark = pytest.mark.integration
 
 Run = Callable[..., tuple[int, str, str]]
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[Server]:
-    with running_server("--in-memory") as one:
-        yield one
 
 
 @pytest.fixture(params=["grpc", "http"])

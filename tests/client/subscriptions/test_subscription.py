@@ -26,11 +26,6 @@ def server() -> Iterator[Server]:
         yield one
 
 
-@pytest.fixture(params=["grpc", "http"])
-def target(request: pytest.FixtureRequest, server: Server) -> str:
-    return f"{LOOPBACK}:{server.ports['grpc']}" if request.param == "grpc" else server.url
-
-
 def play(target: str, script: Script) -> None:
     async def main() -> None:
         async with asyncio.timeout(60), Client(target) as client:

@@ -30,8 +30,8 @@ async def nothing(_: str) -> bytes:
     raise OSError("nobody is asked")
 
 
-def guard(policy: str = POLICY) -> Guard:
-    return Guard(parse(policy), Keys(nothing, SystemClock()), SystemClock())
+def guard() -> Guard:
+    return Guard(parse(POLICY), Keys(nothing, SystemClock()), SystemClock())
 
 
 def token(*allow: str, ttl_s: float = 60) -> tuple[tuple[str, str], ...]:

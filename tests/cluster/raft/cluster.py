@@ -366,6 +366,13 @@ class Cluster:
     def up(self) -> list[NodeId]:
         return [name for name, node in self.nodes.items() if node.running is not None]
 
+    def advance(self, ticks: int) -> None:
+        """Tick every running member ``ticks`` times, and deliver all messages after each round."""
+        for _ in range(ticks):
+            for name in self.up:
+                self.tick(name)
+            self.settle()
+
     def settle(self) -> None:
         """Deliver all that can be until nothing moves."""
         for _ in range(500):

@@ -164,17 +164,10 @@ def cluster(size: int, seed: int = 1) -> Cluster:
     return Cluster(size, settings, lambda _, below: random.randrange(below))
 
 
-def time(world: Cluster, ticks: int) -> None:
-    for _ in range(ticks):
-        for name in world.up:
-            world.tick(name)
-        world.settle()
-
-
 def leading(world: Cluster, name: NodeId) -> None:
     """Let ``name`` lead."""
     for _ in range(20):
-        time(world, 8)
+        world.advance(8)
         if world.leaders == [name]:
             return
         if len(world.leaders) == 1:
@@ -191,7 +184,7 @@ def test_a_follower_that_forgot_what_it_acknowledged_is_refused_by_the_leader() 
     leading(world, N1)
     image = image_of(world, N3)
     world.propose(N1, b"acknowledged")
-    time(world, 4)
+    world.advance(4)
     world.crash(N3)
     assert list(world.put_back(N3, image)) == [N1], "n2 has never heard how far n3 is"
 
@@ -201,7 +194,7 @@ def test_a_leader_that_forgot_what_it_counted_is_refused_by_all() -> None:
     leading(world, N1)
     image = image_of(world, N1)
     world.propose(N1, b"counted")
-    time(world, 4)
+    world.advance(4)
     world.crash(N1)
     assert list(world.put_back(N1, image)) == [N2, N3]
 
@@ -211,10 +204,10 @@ def test_a_former_leader_remembers() -> None:
     leading(world, N1)
     image = image_of(world, N3)
     world.propose(N1, b"acknowledged")
-    time(world, 4)
+    world.advance(4)
     world.crash(N3)
     world.transfer(N1, N2)
-    time(world, 8)
+    world.advance(8)
     assert world.leaders == [N2]
     assert list(world.put_back(N3, image)) == [N1]
 
@@ -233,7 +226,7 @@ def test_who_was_restarted_meanwhile_remembers_nothing() -> None:
     leading(world, N1)
     image = image_of(world, N3)
     world.propose(N1, b"acknowledged")
-    time(world, 4)
+    world.advance(4)
     for name in (N3, N2, N1):
         world.crash(name)
     world.restart(N1)
@@ -245,7 +238,7 @@ def test_an_image_that_holds_all_that_was_shown_is_no_other_than_a_restart() -> 
     world = cluster(3)
     leading(world, N1)
     world.propose(N1, b"acknowledged")
-    time(world, 4)
+    world.advance(4)
     image = image_of(world, N3)
     world.crash(N3)
     assert world.put_back(N3, image) == {}
@@ -290,7 +283,7 @@ class History:
         self.accepted = 0
 
     def run(self) -> None:
-        time(self.world, 30)
+        self.world.advance(30)
         for _ in range(60):
             action = self.random.choice((self.write, self.write, self.copy, self.restart, self.elect, self.put_back))
             action()
@@ -298,12 +291,12 @@ class History:
 
     def write(self) -> None:
         for _ in range(40):
-            time(self.world, self.random.randrange(1, 6))
+            self.world.advance(self.random.randrange(1, 6))
             leaders = [name for name in self.world.leaders if self.world.nodes[name].core.may_propose]
             if leaders:
                 for _ in range(self.random.randrange(1, 4)):
                     self.world.propose(leaders[-1], b"entry")
-                time(self.world, 6)
+                self.world.advance(6)
                 return
         raise AssertionError("no leader")
 
@@ -320,7 +313,7 @@ class History:
         name = self.random.choice(self.world.up)
         self.world.crash(name, self.random.randrange(4))
         if self.random.random() < 0.5:
-            time(self.world, self.random.randrange(40))
+            self.world.advance(self.random.randrange(40))
         self._forget_images()
         self.world.restart(name)
 
@@ -334,7 +327,7 @@ class History:
             others = [name for name in self.world.up if name != leader]
             if others and self.world.nodes[leader].core.may_propose:
                 self.world.transfer(leader, self.random.choice(others))
-        time(self.world, self.random.randrange(12))
+        self.world.advance(self.random.randrange(12))
 
     def put_back(self) -> None:
         """At most a minority's, all told; those that were refused are out, as their own processes see to."""
@@ -342,13 +335,13 @@ class History:
         if not names or 2 * (len(self.forgot) + 1) >= len(self.world.names):
             return
         name, world = self.random.choice(names), self.world
-        time(world, 8)  # What it holds is heard of.
+        world.advance(8)  # What it holds is heard of.
         before = world.nodes[name].disk.durable
         held = [index for index, term in world.checker.chosen.items() if before.holds(EntryId(term, index))]
         promised = before.hard_state.term
         world.crash(name)
         if self.random.random() < 0.5:
-            time(world, self.random.randrange(40))
+            world.advance(self.random.randrange(40))
         image = self.random.choice(self.images[name])
         refused = world.put_back(name, image)
         lacks = [index for index in held if not image.holds(EntryId(world.checker.chosen[index], index))]

@@ -32,13 +32,6 @@ def led(size: int = 3) -> Cluster:
     return world
 
 
-def time(world: Cluster, ticks: int) -> None:
-    for _ in range(ticks):
-        for name in world.up:
-            world.tick(name)
-        world.settle()
-
-
 def sent_entries(world: Cluster, to: NodeId) -> list[str]:
     return [line for line in world.trace if line.startswith(f"{N1}>{to} append") and "/" in line.split(":", 1)[1]]
 
@@ -62,7 +55,7 @@ def test_a_leader_that_knows_sends_it_nothing() -> None:
     sent = len(sent_entries(world, N3))
     for _ in range(10):
         world.propose(N1, b"x")
-        time(world, 2 * SETTINGS.heartbeat_ticks)
+        world.advance(2 * SETTINGS.heartbeat_ticks)
     assert len(sent_entries(world, N3)) == sent
     assert world.nodes[N1].core.status().followers[N3].room is Room.NONE
 
@@ -72,16 +65,16 @@ def test_a_leader_is_elected_and_serves_where_no_disk_has_room() -> None:
     world = led()
     for name in (N1, N2, N3):
         world.nodes[name].core.know_room(Room.NONE)
-    time(world, 2 * SETTINGS.heartbeat_ticks)
+    world.advance(2 * SETTINGS.heartbeat_ticks)
     world.transfer(N1, N2)
-    time(world, 2 * SETTINGS.heartbeat_ticks)
+    world.advance(2 * SETTINGS.heartbeat_ticks)
     assert world.leaders == [N2]
     world.read(N2, "read")
-    time(world, 2 * SETTINGS.heartbeat_ticks)
+    world.advance(2 * SETTINGS.heartbeat_ticks)
     assert world.checker.answered == 1
     made = world.change(N2, Remove(N3))
     assert isinstance(made, EntryId)
-    time(world, 2 * SETTINGS.heartbeat_ticks)
+    world.advance(2 * SETTINGS.heartbeat_ticks)
     assert world.checker.top == made.index
     assert world.nodes[N1].core.log.committed == made.index
 
@@ -94,10 +87,10 @@ def test_what_was_refused_with_it_does_not_keep_an_entry_that_does_not_grow() ->
     for kind in (EntryKind.NOOP, EntryKind.COMMANDS, EntryKind.NOOP):
         world.propose(N1, b"", kind)
     noop = world.nodes[N1].core.log.last - 2
-    time(world, 3 * SETTINGS.heartbeat_ticks)
+    world.advance(3 * SETTINGS.heartbeat_ticks)
     assert world.checker.top == noop
     world.nodes[N2].core.know_room(Room.LOW)
-    time(world, 3 * SETTINGS.heartbeat_ticks)
+    world.advance(3 * SETTINGS.heartbeat_ticks)
     assert world.checker.top == noop + 2
 
 
@@ -105,7 +98,7 @@ def test_commands_are_sent_to_it_where_a_majority_has_no_room_and_only_little() 
     world = led()
     for name in (N2, N3):
         world.nodes[name].core.know_room(Room.NONE)
-    time(world, 2 * SETTINGS.heartbeat_ticks)
+    world.advance(2 * SETTINGS.heartbeat_ticks)
     made = [world.propose(N1, body) for body in (b"little", b"little", bytes(SCANT_BYTES + 1), b"behind")]
     asked: list[list[int]] = []
     step = world.nodes[N2].core.step
@@ -118,7 +111,7 @@ def test_commands_are_sent_to_it_where_a_majority_has_no_room_and_only_little() 
         world.nodes[N2].core.know_room(Room.NONE)
 
     world.nodes[N2].core.step = watch  # type: ignore[method-assign]
-    time(world, 4 * SETTINGS.heartbeat_ticks)
+    world.advance(4 * SETTINGS.heartbeat_ticks)
     assert asked == [[made[0].index, made[1].index]]
     assert world.checker.top == made[1].index
 
@@ -126,10 +119,10 @@ def test_commands_are_sent_to_it_where_a_majority_has_no_room_and_only_little() 
 def test_it_keeps_its_leader_and_what_it_has_can_be_read() -> None:
     world = led()
     world.propose(N1, b"had")
-    time(world, 6)
+    world.advance(6)
     world.nodes[N3].core.know_room(Room.NONE)
     term = world.nodes[N1].core.term
-    time(world, 10 * SETTINGS.election_ticks)
+    world.advance(10 * SETTINGS.election_ticks)
     assert (world.leaders, world.nodes[N3].core.term) == ([N1], term)
     world.read(N1, "read")
     world.settle()
@@ -152,7 +145,7 @@ def test_a_follower_that_does_not_come_to_apply_takes_no_more_until_it_does() ->
         world.sync(N3)
     assert SETTINGS.backlog_bytes < held.backlog_bytes <= SETTINGS.backlog_bytes + 20_000
     assert world.nodes[N1].core.log.committed >= world.nodes[N1].core.log.last - 1, "the others go on"
-    time(world, 20)
+    world.advance(20)
     assert held.applied == held.last == world.nodes[N1].core.log.last
     assert held.backlog_bytes == 0
 
@@ -162,9 +155,9 @@ def test_it_catches_up_when_there_is_room_again() -> None:
     world.nodes[N3].core.know_room(Room.NONE)
     for number in range(20):
         world.propose(N1, b"%d" % number)
-        time(world, 1)
+        world.advance(1)
     world.nodes[N3].core.know_room(Room.LOW)
-    time(world, 3 * SETTINGS.heartbeat_ticks)
+    world.advance(3 * SETTINGS.heartbeat_ticks)
     assert world.nodes[N3].core.log.newest == world.nodes[N1].core.log.newest
 
 
@@ -173,12 +166,12 @@ def test_one_that_needs_a_snapshot_is_sent_none_before_there_is_room() -> None:
     world.nodes[N3].core.know_room(Room.NONE)
     for number in range(9):
         world.propose(N1, b"%d" % number)
-    time(world, 6)
+    world.advance(6)
     world.compact(N1, world.nodes[N1].core.log.applied)
-    time(world, 20)
+    world.advance(20)
     assert not world.marks["snapshot sent"]
     world.nodes[N3].core.know_room(Room.PLENTY)
-    time(world, 20)
+    world.advance(20)
     assert world.marks["snapshot sent"] == 1
     assert world.nodes[N3].core.log.newest == world.nodes[N1].core.log.newest
 
@@ -216,9 +209,9 @@ def test_whether_too_few_have_room(
     world = led(size)
     for name, room in rooms.items():
         world.nodes[name].core.know_room(room)
-    time(world, SETTINGS.heartbeat_ticks)
+    world.advance(SETTINGS.heartbeat_ticks)
     for name in silent:
         world.crash(name)
-    time(world, 2 * SETTINGS.election_ticks + 2)
+    world.advance(2 * SETTINGS.election_ticks + 2)
     assert world.nodes[N1].core.lacks_room == lacks
     assert not any(world.nodes[name].core.lacks_room for name in world.up if name != N1), "only a leader knows"

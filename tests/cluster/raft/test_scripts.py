@@ -233,10 +233,7 @@ class Script:
 
     def do_time(self, command: Command) -> str:
         """``time 10``: everybody's clock ticks, and everything is delivered after each."""
-        for _ in range(int(command.word())):
-            for name in self.cluster.up:
-                self.cluster.tick(name)
-            self.cluster.settle()
+        self.cluster.advance(int(command.word()))
         return self._news()
 
     def do_elect(self, command: Command) -> str:

@@ -13,7 +13,7 @@ from durable_streams_cluster.replica.bootstrap import cluster_of
 from durable_streams_cluster.server import open_store
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
-from durable_streams_cluster.storage.kv import Family, Kv, WriteBatch
+from durable_streams_cluster.storage.kv import Family, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.storage.stream_store import StreamStore
 
@@ -28,9 +28,9 @@ def members(*incarnations: int) -> tuple[Member, ...]:
 class Directory:
     """A data directory: its file on disk, its store in memory."""
 
-    def __init__(self, path: Path, kv: Kv | None = None) -> None:
+    def __init__(self, path: Path) -> None:
         self.path = path
-        self.kv = kv or MemoryKv()
+        self.kv = MemoryKv()
         self.file = IdentityFile(path)
 
     def open(self, **settings: str) -> StoredIdentity:

@@ -20,11 +20,11 @@ LIMITED = POLICY + "\n[limits]\nstreams = 2\nstored-bytes = 10\n"
 ME = "durable-streams me"
 
 
-def knows(policy: str = LIMITED) -> Guard:
+def knows() -> Guard:
     async def nothing(_: str) -> bytes:
         raise OSError("nobody is asked")
 
-    return Guard(parse(policy), Keys(nothing, SystemClock()), SystemClock())
+    return Guard(parse(LIMITED), Keys(nothing, SystemClock()), SystemClock())
 
 
 def me(scope: str = "all:*", subject: str = "me") -> tuple[tuple[str, str], ...]:

@@ -31,8 +31,6 @@ from durable_streams_cluster.storage.rocksdb.reclaim import (
     thinned,
 )
 
-KIB = 1024
-
 # --- What is worth it
 
 
