@@ -259,7 +259,7 @@ def test_a_storm_loses_doubles_and_invents_nothing(seed: int) -> None:
         ) == (0, 0, 0)
         assert not world.driver.group.notifier._waiting
         assert world.metrics.live_readers == {"long-poll": 0, "sse": 0}
-        assert (world.streams._making, world.app.live._renderer._making, world.app._buffered) == ({}, {}, 0)
+        assert (world.streams._making, world.app.live._renderer._in_flight, world.app._buffered) == ({}, {}, 0)
         assert not world.app.live._fanout.tails
         again = await started(world.kv, replace(LIMITS, max_read_bytes=10**6))
         for path in (*KEPT, *WILD):
