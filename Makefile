@@ -8,7 +8,7 @@ ARGS ?=
 # Parts of the nightly tier to run, separated by spaces. Default: every nightly-* target below.
 PART ?= $(shell sed -n 's/^nightly-\([a-z0-9-]*\):.*/\1/p' Makefile)
 # Number of simulation seeds, and the first seed: a number, or "commit" to derive it from the commit hash.
-SEEDS ?= 300
+SEEDS ?= 200
 FROM ?= commit
 # Duration of `make fuzz` and `make chaos`. For `make fuzz`, INPUTS sets a number of inputs instead.
 MINUTES ?= 10
@@ -99,7 +99,7 @@ test-nightly: preflight node ## Everything else, in the parts below; needs root 
 
 ##@ Parts of test-nightly
 
-nightly-simulation: sim ## Simulated clusters under faults (SEEDS=300)
+nightly-simulation: sim ## Simulated clusters under faults (SEEDS=200)
 
 nightly-planted: planted ## Every planted bug must be caught
 

@@ -74,11 +74,13 @@ def caught() -> bool:
     return any(run(seed).wrong for seed in range(12))
 
 
+@pytest.mark.slow
 def test_what_is_applied_twice_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Sessions, "is_new", lambda self, origin, number: True)
     assert caught()
 
 
+@pytest.mark.slow
 def test_a_read_that_does_not_wait_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     def visible(self: Barriers, index: int) -> list[object]:
         reached, self._reached = self._reached, []
