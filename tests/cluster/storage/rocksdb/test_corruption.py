@@ -29,6 +29,7 @@ from tests.cluster.storage.crashes import (
     written_out,
 )
 from tests.support.kv import has
+from tests.support.server_process import until
 
 ALL = list(range(1, 101))
 
@@ -74,6 +75,8 @@ def test_a_current_that_names_an_older_manifest_is_refused(stored: Path) -> None
 def recovered(stored: Path, clock: Hand) -> Path:
     """The same after a recovery, which put the log's content into one table file a family; then the next crash."""
     opened = reopen(stored, clock)
+    # RocksDB deletes the recovered WAL in the background. While it exists, a truncated MANIFEST loses nothing.
+    until(lambda: len(wals(stored)) == 1, "the recovered WAL was not deleted")
     again = crash(stored)
     opened.close()
     return again
