@@ -15,6 +15,8 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 
 ERROR = "ds-error-bin"
 """Name of the trailer that carries the serialized ``Error``."""
+MAX_ERROR_MESSAGE_BYTES = 1536
+"""Longer messages are truncated. Clients discard oversized trailers and then report RESOURCE_EXHAUSTED instead."""
 
 T = TypeVar("T")
 Context = ServicerContext[Any, Any]
@@ -48,6 +50,8 @@ class RpcRunner:
 
 async def abort(context: Context, error: pb.Error) -> NoReturn:
     """End the call with the status of ``error`` and attach the error as a trailer."""
+    if len(message := error.message.encode()) > MAX_ERROR_MESSAGE_BYTES:
+        error.message = message[:MAX_ERROR_MESSAGE_BYTES].decode(errors="ignore") + "..."
     status = getattr(grpc.StatusCode, STATUS[error.code])
     await context.abort(status, error.message, ((ERROR, error.SerializeToString()),))
 

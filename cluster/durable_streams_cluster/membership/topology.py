@@ -7,6 +7,7 @@ from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.raft import BecameLeader, LeaderChanged, MembershipChanged, SteppedDown
+from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -75,7 +76,7 @@ class TopologyPublisher:
         finally:
             self._waiting.discard(waiting)
 
-    def _watch(self, event: object) -> None:
+    def _watch(self, event: ReplicaEvent) -> None:
         if isinstance(event, NEWS):
             self._wake()
 

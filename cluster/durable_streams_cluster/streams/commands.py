@@ -3,8 +3,6 @@
 A command says *what was asked*; time comes separately (``Stamp``), set once by the leader, so that every replica
 decides alike. The numbers (``tag``) and the order of fields are the stored format (``storage.codecs``):
 never reuse a tag, add fields only at the end and with a default.
-
-Reserved tags: 20 Pin, 21 Unpin, 22 Abandon (forks across groups).
 """
 
 from typing import TypeGuard

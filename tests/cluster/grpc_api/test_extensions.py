@@ -46,3 +46,20 @@ async def test_feature_service_gets_authentication_error_mapping_and_reflection(
         reflection: Any = ServerReflectionStub(channel)
         reply = await reflection.ServerReflectionInfo(iter([ServerReflectionRequest(list_services="")])).read()
         assert "test.Echo" in [service.name for service in reply.list_services_response.service]
+
+
+@looped
+async def test_oversized_error_message_is_truncated_and_keeps_its_code() -> None:
+    async def reject(_: Caller, request: pb.HeadRequest) -> pb.HeadRequest:
+        raise BadRequest("path", f"is invalid: {request.path}")
+
+    handlers = Deferred[RpcHandlers]()
+    handlers.resolve({"test.Echo.Say": reject})
+    async with (
+        served(feature_services=[ECHO], feature_handlers=handlers) as node,
+        grpc.aio.insecure_channel(node.target) as channel,
+    ):
+        say = channel.unary_unary("/test.Echo/Say", pb.HeadRequest.SerializeToString, pb.HeadRequest.FromString)
+        status, error = await error_of(say(pb.HeadRequest(path="€" * 25_000)))
+        assert (status, error.code) == (grpc.StatusCode.INVALID_ARGUMENT, pb.Error.BAD_REQUEST)
+        assert error.message.endswith("€...")

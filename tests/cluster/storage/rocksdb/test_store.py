@@ -1,4 +1,4 @@
-"""The store on disk while all goes well, or its disk fails at once; ``test_rocks_recovery.py`` has the rest."""
+"""The store on disk while all goes well, or its disk fails at once; ``test_crash_recovery.py`` has the rest."""
 
 import shutil
 from collections.abc import Callable
