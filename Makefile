@@ -31,7 +31,7 @@ INTEGRATION = (integration or slow) and not nightly
 ABORT_AFTER = -o faulthandler_timeout=$(1) -o faulthandler_exit_on_timeout=true
 # Runs the tests marked nightly(part="NAME"), in the recipe of the target nightly-NAME.
 NIGHTLY = $(PYTEST) -m 'nightly(part="$(@:nightly-%=%)")' --durations 5 $(ARGS)
-# Checks for programs, given as PROGRAM=DEBIAN-PACKAGE.
+# Checks that programs are installed. Each argument is PROGRAM=DEBIAN-PACKAGE.
 REQUIRE = sh tests/preflight.sh --debian
 COMPILER = cc=gcc cc=libc6-dev
 NETNS = ip=iproute2 nft=nftables
