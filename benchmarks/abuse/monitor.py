@@ -10,7 +10,7 @@ from tests.support.server_process import Server
 EVERY_S = 0.1
 MB = 1e6
 REFUSED = re.compile(
-    r'^durable_streams_(?:http_connections_refused_total\{listener="http",reason="([^"]+)"\}) (\S+)$', re.MULTILINE
+    r'^durable_streams_(?:http_connections_rejected_total\{listener="http",reason="([^"]+)"\}) (\S+)$', re.MULTILINE
 )
 ANSWERED = re.compile(
     r'^durable_streams_http_requests_total\{method="(\w+)",status="(4\d\d|5\d\d)"\} (\S+)$', re.MULTILINE

@@ -53,11 +53,12 @@ nodes:
   # -- How many nodes: 1, 3 or 5. Up: new ones join by themselves. Down: `admin remove` each that goes, first.
   replicas: 3
   # -- Go down to so many replicas, though Kubernetes runs more: those that go were removed with `admin remove`.
-  removedTo: 0
+  confirmScaleDownTo: 0
   # -- Upgrade though a node is not ready, and the restart of another one takes the majority: where this is what mends it.
-  whileDown: false
-  # -- `templates/nodes/rescue.yaml` makes a pod with a shell beside the volume of each node. Only for `helm template`: see README.
-  rescue: false
+  allowUnsafeUpgrade: false
+  debugPod:
+    # -- `templates/nodes/rescue.yaml` makes a pod with a shell beside the volume of each node. Only for `helm template`: see README.
+    enabled: false
   # -- Settings of `durable-streams serve`, as in its TOML file, such as `sse-lifetime: 120s`.
   config: {}
   # -- Time that a node has to finish what is in flight, in seconds, once it is told to end.
@@ -91,7 +92,7 @@ nodes:
   # -- How nodes are kept off each other's machines: soft, hard or none.
   antiAffinity: soft
   # -- Label of machines by which nodes are spread, as far as they can be; empty: not.
-  spreadBy: topology.kubernetes.io/zone
+  topologyKey: topology.kubernetes.io/zone
   # -- Affinity, instead of what follows from antiAffinity.
   affinity: {}
   # -- Labels that machines must have.
@@ -108,8 +109,9 @@ nodes:
   updatePartition: 0
   # -- A pod counts once it has been ready for so many seconds. Kubernetes before 1.34 does not wait for it here.
   minReadySeconds: 10
-  # -- How long a start may take, in units of ten seconds: the log is replayed.
-  startupChecks: 90
+  startupProbe:
+    # -- How long a start may take, in units of ten seconds: the log is replayed.
+    failureThreshold: 90
   # -- Nodes that Kubernetes may stop at once to empty machines. More than 1 of 3 takes the majority.
   maxUnavailable: 1
   service:
@@ -124,7 +126,7 @@ backup:
   # -- When, as of cron; in the time zone of Kubernetes, which is mostly UTC.
   schedule: "17 3 * * *"
   # -- Where to: `s3://BUCKET/PREFIX`, set up by extraEnv; or `/backups`, the volume of existingClaim.
-  place: ""
+  repository: ""
   # -- A claim that is mounted at /backups.
   existingClaim: ""
   # -- So many are kept.

@@ -60,15 +60,15 @@ def normal() -> list[dict[str, str]]:
             series("raft_leader_changes_total", f"0+0x100 2+0x{HOUR - 101}", pod=pod),
             series("ready", f"1+0x100 0+0x4 1+0x{HOUR - 105}", pod=pod, check="leader"),
             series("ready", steady(1), pod=pod, check="disk"),
-            series("raft_replicas_differ_total", steady(0), pod=pod),
+            series("raft_state_hash_mismatches_total", steady(0), pod=pod),
             series("peer_rejected_total", steady(0), pod=pod, reason="cluster"),
             series("disk_free_bytes", steady(50e9), pod=pod),
             series("disk_reserve_bytes", steady(5e8), pod=pod),
-            series("disk_refusing", steady(0), pod=pod),
-            series("takes_no_entries", steady(0), pod=pod),
-            series("wall_clock_doubted", steady(0), pod=pod),
-            series("syncs_to_disk", steady(1), pod=pod),
-            series("certificate_ends_seconds", steady(1e9), pod=pod, of="clients"),
+            series("disk_writes_rejected", steady(0), pod=pod),
+            series("follower_disk_full", steady(0), pod=pod),
+            series("wall_clock_untrusted", steady(0), pod=pod),
+            series("storage_durable", steady(1), pod=pod),
+            series("certificate_expiry_timestamp_seconds", steady(1e9), pod=pod, listener="clients"),
             series("http_requests_total", growing(10_000), pod=pod, status="204"),
             series("http_requests_total", growing(10), pod=pod, status="429"),
             series("http_requests_total", growing(5), pod=pod, status="503"),
@@ -81,7 +81,7 @@ def normal() -> list[dict[str, str]]:
                 rows.append(series("peer_connected", connected, pod=pod, peer=peer, stream="raft"))
     rows += [series("raft_follower_lag_entries", steady(40), pod="s-0", peer=peer) for peer in PODS[1:]]
     rows.append(backed_up(-3600))
-    rows += [series("raft_follower_heard", steady(1), pod="s-0", peer=peer) for peer in PODS[1:]]
+    rows += [series("raft_follower_active", steady(1), pod="s-0", peer=peer) for peer in PODS[1:]]
     return rows
 
 
@@ -93,29 +93,31 @@ def changed(*wrong: dict[str, str], without: tuple[str, ...] = ()) -> list[dict[
 
 CAUSES: Mapping[str, list[dict[str, str]]] = {
     "DurableStreamsNoLeader": changed(*(series("raft_has_leader", steady(0), pod=pod) for pod in PODS)),
-    "DurableStreamsMajorityLost": changed(without=("s-1", "s-2")),
+    "DurableStreamsQuorumLost": changed(without=("s-1", "s-2")),
     "DurableStreamsNodeMissing": changed(without=("s-1",)),
     "DurableStreamsNotReady": changed(series("ready", steady(0), pod="s-1", check="disk")),
-    "DurableStreamsManyLeaderChanges": changed(series("raft_leader_changes_total", growing(0.2), pod="s-1")),
-    "DurableStreamsFollowerBehind": changed(series("raft_follower_lag_entries", steady(9000), pod="s-0", peer="s-1")),
-    "DurableStreamsReplicasDiffer": changed(series("raft_replicas_differ_total", f"0+0x60 1+0x{HOUR - 61}", pod="s-1")),
+    "DurableStreamsFrequentLeaderChanges": changed(series("raft_leader_changes_total", growing(0.2), pod="s-1")),
+    "DurableStreamsFollowerLagging": changed(series("raft_follower_lag_entries", steady(9000), pod="s-0", peer="s-1")),
+    "DurableStreamsReplicaDivergence": changed(
+        series("raft_state_hash_mismatches_total", f"0+0x60 1+0x{HOUR - 61}", pod="s-1")
+    ),
     "DurableStreamsPeerDisconnected": changed(
         series("peer_connected", steady(0), pod="s-1", peer="s-2", stream="raft")
     ),
-    "DurableStreamsPeerRefused": changed(series("peer_rejected_total", growing(1), pod="s-1", reason="cluster")),
+    "DurableStreamsPeerRejected": changed(series("peer_rejected_total", growing(1), pod="s-1", reason="cluster")),
     "DurableStreamsSlowDisk": changed(*histogram("wal_sync_seconds", "s-1", slow=5)),
-    "DurableStreamsDiskFilling": changed(series("disk_free_bytes", steady(1e9), pod="s-1")),
-    "DurableStreamsAppendsRefused": changed(series("disk_refusing", steady(1), pod="s-0")),
-    "DurableStreamsDiskFull": changed(series("takes_no_entries", steady(1), pod="s-1")),
-    "DurableStreamsErrors": changed(series("http_requests_total", growing(900), pod="s-1", status="503")),
+    "DurableStreamsDiskSpaceLow": changed(series("disk_free_bytes", steady(1e9), pod="s-1")),
+    "DurableStreamsAppendsRejected": changed(series("disk_writes_rejected", steady(1), pod="s-0")),
+    "DurableStreamsDiskFull": changed(series("follower_disk_full", steady(1), pod="s-1")),
+    "DurableStreamsHighErrorRate": changed(series("http_requests_total", growing(900), pod="s-1", status="503")),
     "DurableStreamsOverloaded": changed(series("http_requests_total", growing(5000), pod="s-1", status="429")),
-    "DurableStreamsEventLoopSlow": changed(*histogram("event_loop_lag_seconds", "s-1", slow=5)),
-    "DurableStreamsClockDoubted": changed(series("wall_clock_doubted", steady(1), pod="s-1")),
-    "DurableStreamsCertificateEnds": changed(
-        series("certificate_ends_seconds", steady(13 * 86400), pod="s-1", of="clients")
+    "DurableStreamsHighEventLoopLag": changed(*histogram("event_loop_lag_seconds", "s-1", slow=5)),
+    "DurableStreamsClockSkew": changed(series("wall_clock_untrusted", steady(1), pod="s-1")),
+    "DurableStreamsCertificateExpiring": changed(
+        series("certificate_expiry_timestamp_seconds", steady(13 * 86400), pod="s-1", listener="clients")
     ),
     "DurableStreamsBackupMissing": changed(backed_up(-3 * 86400)),
-    "DurableStreamsNotOnDisk": changed(series("syncs_to_disk", steady(0), pod="s-1")),
+    "DurableStreamsInMemoryMode": changed(series("storage_durable", steady(0), pod="s-1")),
 }
 
 
@@ -169,15 +171,15 @@ def test_that_all_are_gone_is_told_for_an_hour(tmp_path: Path) -> None:
     gone = [row for row in ended if row["values"].endswith("x40")]
     assert any("raft_voters" in row["series"] for row in gone)
     for at, fires in (("9m", False), ("20m", True), ("59m", True)):
-        assert promtool(tmp_path, gone, {"DurableStreamsMajorityLost": fires}, at) == ""
+        assert promtool(tmp_path, gone, {"DurableStreamsQuorumLost": fires}, at) == ""
 
 
 @pytest.mark.parametrize("alert", RULES)
 def test_each_is_told_by_what_it_is_for_alone(tmp_path: Path, alert: str) -> None:
     """No other one fires with it but one that says the same in other words."""
     same = {
-        "DurableStreamsMajorityLost": {"DurableStreamsNodeMissing"},
-        "DurableStreamsAppendsRefused": {"DurableStreamsDiskFull"},
+        "DurableStreamsQuorumLost": {"DurableStreamsNodeMissing"},
+        "DurableStreamsAppendsRejected": {"DurableStreamsDiskFull"},
     }.get(alert, set())
     quiet = dict.fromkeys(set(RULES) - same - {alert}, False)
     assert promtool(tmp_path, CAUSES[alert], quiet, "30m") == ""

@@ -34,7 +34,7 @@ PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
 QUERIES = [(panel["title"], target["expr"]) for panel in PANELS for target in panel["targets"]]
 RULES = (CHART / "files" / "alerts.yaml").read_text()
 # Of which there is nothing to see in a healthy cluster that does without TLS.
-ABSENT = {"durable_streams_peer_rejected_total", "durable_streams_certificate_ends_seconds"}
+ABSENT = {"durable_streams_peer_rejected_total", "durable_streams_certificate_expiry_timestamp_seconds"}
 CALM_S = 60 * float(os.environ.get("CALM_MINUTES", "0"))
 TALKS = 8
 VARIABLES = {"$namespace": ".*", "$job": ".*", "$__rate_interval": "10s"}
@@ -145,7 +145,7 @@ def test_what_the_dashboard_asks_for_is_there_and_no_alert_fires(tmp_path: Path)
         # A rate needs two scrapes of its series, and each series begins when what it counts first happens.
         until(lambda: not unanswered(watching), lambda: f"no answer: {unanswered(watching)}")
         # One moment in which this machine stands still is in the first minutes' percentiles, and fires nothing.
-        calm = lambda: not {*watching.alerts()} - {"DurableStreamsEventLoopSlow", "DurableStreamsSlowDisk"}  # noqa: E731
+        calm = lambda: not {*watching.alerts()} - {"DurableStreamsHighEventLoopLag", "DurableStreamsSlowDisk"}  # noqa: E731
         until(calm, lambda: f"{watching.alerts()} though all is well")
         absent = {name for name in names_in(RULES) if not watching.query(name)}
         assert absent <= ABSENT

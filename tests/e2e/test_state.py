@@ -32,7 +32,7 @@ LAST = "the-last"
 POLICY = """
 [prefixes."room"]
 compact-state = "50KiB"
-only-events = "on"
+validate-state-events = "on"
 """
 EARLY = """
 import sys

@@ -214,10 +214,10 @@ REFUSED = {
     "httpRoute.enabled=true": ("httpRoute.parentRefs",),
     "certificate.enabled=true": ("certificate.dnsNames",),
     "extraEnvs=1": ("extraEnvs",),
-    "backup.enabled=true": ("backup.place: where to?",),
-    "backup.enabled=true,backup.place=/backups": ("backup.existingClaim",),
-    "backup.enabled=true,backup.existingClaim=b": ("backup.place",),
-    "backup.enabled=true,backup.existingClaim=b,backup.place=/data/b": ("backup.place",),
+    "backup.enabled=true": ("backup.repository: where to?",),
+    "backup.enabled=true,backup.repository=/backups": ("backup.existingClaim",),
+    "backup.enabled=true,backup.existingClaim=b": ("backup.repository",),
+    "backup.enabled=true,backup.existingClaim=b,backup.repository=/data/b": ("backup.repository",),
     "backup.rate=fast": ("rate",),
     "gateway.enabled=false,ingress.enabled=true": ("gateway.enabled is false",),
     "gateway.autoscaling.enabled=true,gateway.autoscaling.minReplicas=50": ("minReplicas is more than maxReplicas",),
@@ -373,7 +373,9 @@ def test_who_pods_run_as_may_be_left_to_the_cluster() -> None:
 
 
 def test_a_shell_beside_each_volume() -> None:
-    pods = [each for each in render(settings={"nodes.rescue": "true"}) if "-rescue-" in each["metadata"]["name"]]
+    pods = [
+        each for each in render(settings={"nodes.debugPod.enabled": "true"}) if "-debug-" in each["metadata"]["name"]
+    ]
     for ordinal, pod in enumerate(pods):
         kubernetes_validate.validate(pod, KUBERNETES[-1], strict=True)
         (data,) = (each for each in pod["spec"]["volumes"] if each["name"] == "data")

@@ -54,21 +54,21 @@ def test_fewer_are_refused_with_the_commands_that_come_first(major: int, tmp_pat
     )
     assert text.index(first) < text.index(second)
     assert "admin remove rel-durable-streams-2" not in text
-    assert "--set nodes.removedTo=3" in text
+    assert "--set nodes.confirmScaleDownTo=3" in text
 
 
 @majors
 def test_that_some_were_removed_once_is_no_leave_for_later(major: int, tmp_path: Path) -> None:
     """``--reuse-values`` keeps the value: it names how many are left, and others are not meant."""
     with pytest.raises(RefusedError):
-        upgrade(major, tmp_path, 3, "nodes.replicas=1", "nodes.removedTo=3")
+        upgrade(major, tmp_path, 3, "nodes.replicas=1", "nodes.confirmScaleDownTo=3")
 
 
 @majors
 def test_what_was_said_when_some_were_removed_is_taken_back_before_there_are_more(major: int, tmp_path: Path) -> None:
     """Kept, it would let them vanish the next time."""
-    with pytest.raises(RefusedError, match=r"set nodes.removedTo=0"):
-        upgrade(major, tmp_path, 1, "nodes.replicas=3", "nodes.removedTo=1")
+    with pytest.raises(RefusedError, match=r"set nodes.confirmScaleDownTo=0"):
+        upgrade(major, tmp_path, 1, "nodes.replicas=3", "nodes.confirmScaleDownTo=1")
 
 
 @majors
@@ -78,7 +78,7 @@ def test_what_was_said_when_some_were_removed_is_taken_back_before_there_are_mor
         pytest.param(None, (), id="nothing runs"),
         pytest.param(3, (), id="as many"),
         pytest.param(1, (), id="more"),
-        pytest.param(5, ("nodes.removedTo=3",), id="they were removed"),
+        pytest.param(5, ("nodes.confirmScaleDownTo=3",), id="they were removed"),
     ],
 )
 def test_whatever_else_is_not(major: int, tmp_path: Path, running: int | None, settings: tuple[str, ...]) -> None:
@@ -90,9 +90,11 @@ def test_whatever_else_is_not(major: int, tmp_path: Path, running: int | None, s
 def test_an_upgrade_that_takes_the_majority_is_refused(major: int, tmp_path: Path, ready: str) -> None:
     """Pods are restarted from the highest number down, whatever is with those below."""
     settings = (f"nodes.replicas={len(ready)}",)
-    with pytest.raises(RefusedError, match=r"-\d is not ready, and an upgrade restarts .* nodes.whileDown=true"):
+    with pytest.raises(
+        RefusedError, match=r"-\d is not ready, and an upgrade restarts .* nodes.allowUnsafeUpgrade=true"
+    ):
         upgrade(major, tmp_path, len(ready), *settings, ready=ready)
-    upgrade(major, tmp_path, len(ready), *settings, "nodes.whileDown=true", ready=ready)
+    upgrade(major, tmp_path, len(ready), *settings, "nodes.allowUnsafeUpgrade=true", ready=ready)
 
 
 @majors
@@ -106,4 +108,4 @@ def test_volumes_of_more_nodes_than_there_are_to_be(major: int, tmp_path: Path) 
     upgrade(major, tmp_path, None, claims=(0, 1, 2))
     with pytest.raises(RefusedError, match=r"data-rel-durable-streams-1 is there: an earlier install had more nodes"):
         upgrade(major, tmp_path, None, "nodes.replicas=1", claims=(0, 1, 2))
-    upgrade(major, tmp_path, None, "nodes.replicas=1", "nodes.removedTo=1", claims=(0, 1, 2))
+    upgrade(major, tmp_path, None, "nodes.replicas=1", "nodes.confirmScaleDownTo=1", claims=(0, 1, 2))

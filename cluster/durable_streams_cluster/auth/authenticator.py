@@ -64,9 +64,11 @@ class Guard:
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield usage counters, labelled with the name of the auth-file entry."""
         requests = {name: each.requests for name, each in self.counted.items()}
-        yield counter("caller_requests", "Authenticated requests, by auth-file entry.", requests, "caller")
+        yield counter("principal_requests", "Authenticated requests, by auth-file entry.", requests, "principal")
         appended = {name: each.appended for name, each in self.counted.items()}
-        yield counter("caller_append_bytes", "Bytes of attempted appends, by auth-file entry.", appended, "caller")
+        yield counter(
+            "principal_append_bytes", "Bytes of attempted appends, by auth-file entry.", appended, "principal"
+        )
 
     def judge_again(self) -> None:
         """Believe nobody any more because of what was found before."""

@@ -171,7 +171,7 @@ def _build(given: dict[str, Given], warnings: tuple[str, ...]) -> Config:
         ),
         policies=values.get("prefixes", parse_policies),
         proxy=ProxyConfig.of(values),
-        yjs_merge_after=values.get("yjs.merge-after", _merge_after),
+        yjs_merge_after=values.get("yjs.compaction-threshold", _merge_after),
         webhooks=values.get("webhooks.allow", _parse_webhooks),
         given=tuple(given.values()),
         warnings=(*warnings, *about_pages(values)),

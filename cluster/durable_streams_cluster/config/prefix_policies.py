@@ -108,7 +108,7 @@ _RULES: Mapping[str, tuple[str, Callable[[str], int]]] = {
     "retain-bytes": ("retain_bytes", parse_size),
     "retain-age": ("retain_age_s", _seconds),
     "event-offsets": ("event_offsets", _on_or_off),
-    "only-events": ("only_events", _on_or_off),
+    "validate-state-events": ("only_events", _on_or_off),
     "compact-state": ("compact_state", parse_size),
 }
 

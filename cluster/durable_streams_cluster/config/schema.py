@@ -66,7 +66,7 @@ PROXY_SETTINGS: tuple[Setting, ...] = (
 )
 """Of the durable proxy, in nodes and gateways alike; on all of them the same."""
 YJS_SETTING = Setting(
-    "yjs.merge-after",
+    "yjs.compaction-threshold",
     "256KiB",
     "SIZE",
     _OTHER,
@@ -169,7 +169,7 @@ SETTINGS: tuple[Setting, ...] = (
         "PREFIX RULE=VALUE...,...",
         _LIMITS,
         "what streams get by the beginning of their path: ttl, max-bytes, retain-bytes, retain-age, compact-state, "
-        "only-events, event-offsets",
+        "validate-state-events, event-offsets",
         "rules",
         flag=False,
     ),

@@ -155,5 +155,5 @@ class DiskSpace:
             "free_bytes": free,
             "size_bytes": size,
             "reserve_bytes": wanted,
-            "refusing": int(self.refusing),
+            "writes_rejected": int(self.refusing),
         }

@@ -19,14 +19,14 @@ _DISK_HELP: Mapping[str, str] = {
     "free_bytes": "Free bytes on the file system of the data directory.",
     "size_bytes": "Size of the file system of the data directory.",
     "reserve_bytes": "Free bytes below which appends are rejected.",
-    "refusing": "1 while the disk is so full that this node rejects appends when it leads.",
+    "writes_rejected": "1 while free disk space is so low that this node rejects appends as leader.",
 }
 _EVENT_HELP: Mapping[str, str] = {
     "leader_changes": "Leader changes that this node observed, including the loss of a leader.",
-    "snapshots_sent": "Snapshots sent completely to other nodes.",
-    "snapshots_sent_bytes": "Bytes of snapshots sent completely to other nodes.",
+    "snapshots_sent": "Snapshots fully sent to other nodes.",
+    "snapshots_sent_bytes": "Bytes of snapshots fully sent to other nodes.",
     "snapshots_installed": "Snapshots received and installed.",
-    "replicas_differ": "State hash mismatches between this node and another member.",
+    "state_hash_mismatches": "State hash mismatches between this node and another member.",
 }
 
 
@@ -62,7 +62,7 @@ class DriverCollector:
 
     def _storage(self) -> Iterator[Metric]:
         durable_help = "1 if acknowledged writes are fsynced to disk; 0 in in-memory mode."
-        yield gauge("syncs_to_disk", durable_help, isinstance(self._kv, RocksKv))
+        yield gauge("storage_durable", durable_help, isinstance(self._kv, RocksKv))
         if isinstance(self._kv, RocksKv) and self._driver.failure is None:
             for name, value in sorted(self._kv.properties().items()):
                 yield gauge(f"store_{name}", f"RocksDB property: {name.replace('_', ' ')}.", value)
@@ -73,7 +73,7 @@ class DriverCollector:
         replica = self._driver.replica
         core, log = replica.core, replica.core.log
         yield gauge("raft_is_leader", "1 while this node is the leader.", core.role is Role.LEADER)
-        yield gauge("raft_has_leader", "1 while this node knows a leader.", core.leader is not None)
+        yield gauge("raft_has_leader", "1 while this node has a leader.", core.leader is not None)
         yield gauge("raft_is_voter", "1 while this node is a voter.", replica.identity.node in core.membership.voters)
         yield gauge("raft_voters", "Number of voters.", len(core.membership.voters))
         yield gauge("raft_term", "Current Raft term.", core.term)
@@ -82,7 +82,7 @@ class DriverCollector:
         yield gauge("raft_durable_index", "Highest log index that is durable on this node.", log.durable)
         yield gauge("raft_log_first_index", "Index of the oldest retained log entry.", log.first)
         yield gauge("raft_log_last_index", "Index of the newest log entry.", log.last)
-        yield gauge("raft_feature_level", "Feature level that this node writes when it leads.", core.level)
+        yield gauge("raft_feature_level", "Feature level that this node writes as leader.", core.level)
         if (oldest_ms := self._oldest_entry_wall_ms(log.first)) is not None:
             age_s = max(0, self._clock.wall_ms() - oldest_ms) / 1000
             yield gauge("raft_log_oldest_entry_age_seconds", "Age of the oldest retained log entry.", age_s)
@@ -93,7 +93,7 @@ class DriverCollector:
         lag_help = "Leader only: committed entries that the follower has not acknowledged."
         yield gauge("raft_follower_lag_entries", lag_help, lag, "peer")
         active = {str(peer): each.active for peer, each in followers}
-        yield gauge("raft_follower_heard", "Leader only: 1 while the follower responds.", active, "peer")
+        yield gauge("raft_follower_active", "Leader only: 1 while the follower responds.", active, "peer")
         for name, help_text in _EVENT_HELP.items():
             yield counter(f"raft_{name}", help_text, self._events[name])
 
@@ -117,6 +117,6 @@ class DriverCollector:
             case SnapshotInstalled():
                 self._events["snapshots_installed"] += 1
             case Differs():
-                self._events["replicas_differ"] += 1
+                self._events["state_hash_mismatches"] += 1
             case _:
                 pass

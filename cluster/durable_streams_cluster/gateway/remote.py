@@ -63,8 +63,8 @@ class RemoteStreams:
             clock_untrusted=False,
             follower_disk_full=False,
         )
-        yield gauge("upstream_tails", "Streams followed upstream, each shared by all local readers.", len(self.tails))
-        yield counter("upstream_broken", "Upstream follows that failed and were resumed.", self.tails.broken)
+        yield gauge("upstream_follows", "Streams followed upstream, each shared by all local readers.", len(self.tails))
+        yield counter("upstream_follow_errors", "Upstream follows that failed and were resumed.", self.tails.broken)
 
     async def aclose(self) -> None:
         """Read no more. The transport is the caller's."""

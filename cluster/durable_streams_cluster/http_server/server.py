@@ -215,6 +215,6 @@ def connection_collector(*servers: HttpServer) -> Collector:
         yield gauge("http_connections", "Open HTTP connections.", open_now, "listener")
         refused = {(server.name, reason): count for server in servers for reason, count in server.refused.items()}
         help_text = "Connections closed by a limit, by reason (an HTTP status, idle, slow_reader or drain)."
-        yield counter("http_connections_refused", help_text, refused, "listener", "reason")
+        yield counter("http_connections_rejected", help_text, refused, "listener", "reason")
 
     return collect

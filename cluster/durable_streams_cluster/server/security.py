@@ -54,7 +54,7 @@ class Security:
             yield from self.guard.collect_metrics()
         certificates = {"clients": self.clients, "peers": self.peers}
         expiry = {name: each.ends_s for name, each in certificates.items() if each is not None}
-        yield gauge("certificate_ends_seconds", "Expiry time of the certificate, in Unix seconds.", expiry, "of")
+        yield gauge("certificate_expiry_timestamp_seconds", "Certificate expiry (Unix time).", expiry, "listener")
 
     async def watch(
         self, pause: Callable[[float], Awaitable[object]] = asyncio.sleep, *, reloaders: Sequence[Reloader] = ()

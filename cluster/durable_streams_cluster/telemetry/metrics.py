@@ -61,9 +61,9 @@ def write_path_gauges(
     yield gauge("inflight_bytes", "Request bytes held in memory.", inflight_bytes)
     yield gauge("proposals_pending", "Proposals that have no outcome yet.", proposals_pending)
     clock_help = "1 while the wall clock is untrusted: it jumped forward or disagrees with the other nodes."
-    yield gauge("wall_clock_doubted", clock_help, clock_untrusted)
+    yield gauge("wall_clock_untrusted", clock_help, clock_untrusted)
     yield gauge(
-        "takes_no_entries", "1 while this follower rejects entries because its disk is full.", follower_disk_full
+        "follower_disk_full", "1 while this follower rejects entries because its disk is full.", follower_disk_full
     )
 
 
@@ -129,15 +129,15 @@ class Metrics:
         """Yield the shared counters, then the families of every registered collector."""
         yield gauge("build_info", "Server version; always 1.", {__version__: 1}, "version")
         requests = {(method, str(status)): count for (method, status), count in self.http_requests.items()}
-        yield counter("http_requests", "Answered HTTP requests.", requests, "method", "status")
+        yield counter("http_requests", "Completed HTTP requests.", requests, "method", "status")
         yield counter("grpc_calls", "Completed gRPC calls from clients.", self.grpc_calls, "method", "code")
-        yield counter("wal_syncs", "Completed syncs of the write-ahead log.", self.wal_syncs)
-        yield self.wal_sync_seconds.family("wal_sync_seconds", "Duration of one sync of the write-ahead log.")
-        yield counter("turns", "Replica steps; each writes one batch.", self.turns)
+        yield counter("wal_syncs", "Completed fsyncs of the write-ahead log.", self.wal_syncs)
+        yield self.wal_sync_seconds.family("wal_sync_seconds", "Fsync latency of the write-ahead log.")
+        yield counter("replica_steps", "Replica steps; each writes one batch.", self.turns)
         yield counter("appends", "Acknowledged appends.", self.appends)
         yield counter("append_bytes", "Bytes of acknowledged appends.", self.append_bytes)
         yield gauge("live_readers", "Open live reads.", self.live_readers, "mode")
-        yield self.event_loop_lag_seconds.family("event_loop_lag_seconds", "How late the event loop ran a timer.")
+        yield self.event_loop_lag_seconds.family("event_loop_lag_seconds", "Timer delay of the event loop.")
         yield self.gc_pause_seconds.family("gc_pause_seconds", "Pauses caused by Python's garbage collector.")
         for collector in self._collectors:
             yield from collector()

@@ -15,7 +15,7 @@ nodes:
   priorityClassName: high
   extraEnv: [{name: TZ, value: UTC}]
   service: {type: LoadBalancer, annotations: {example.com/internal: "true"}}
-backup: {enabled: true, place: /backups/streams, existingClaim: backups, restore: newest}
+backup: {enabled: true, repository: /backups/streams, existingClaim: backups, restore: latest}
 gateway:
   publicUrl: https://streams.example.com
   autoscaling: {enabled: true, minReplicas: 3, maxReplicas: 30}

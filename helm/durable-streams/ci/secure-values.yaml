@@ -9,7 +9,7 @@ nodes:
   config: {cors-origins: ["https://app.example.com"]}
 backup:
   enabled: true
-  place: s3://backups/streams
+  repository: s3://backups/streams
   extraEnv: [{name: AWS_REGION, value: eu-central-1}]
 metrics:
   serviceMonitor: {enabled: true}

@@ -4,7 +4,7 @@ auth: {allowUnauthenticated: true}
 nodes:
   replicas: 1
   antiAffinity: none
-  spreadBy: ""
+  topologyKey: ""
   persistence: {size: 5Gi, storageClass: "-"}
 gateway: {enabled: false}
 networkPolicy: {enabled: false}

@@ -11,7 +11,7 @@ groups:
           description: >-
             A majority of the voters is needed. Start those that are down; see /readyz?verbose of those that run. If a majority
             is lost for good, with its disks: durable-streams admin recover --help.
-      - alert: DurableStreamsMajorityLost
+      - alert: DurableStreamsQuorumLost
         # The second half: none is seen at all, and some were within the last hour.
         expr: >-
           count by (namespace, job) (durable_streams_raft_is_voter == 1)
@@ -39,21 +39,21 @@ groups:
         annotations:
           summary: "{{ or $labels.pod $labels.instance }} is not ready: {{ $labels.check }}."
           description: /readyz?verbose on its ops listener says why, and what to do.
-      - alert: DurableStreamsManyLeaderChanges
+      - alert: DurableStreamsFrequentLeaderChanges
         expr: max by (namespace, job) (increase(durable_streams_raft_leader_changes_total[15m])) > 8
         labels: {severity: warning}
         annotations:
           summary: The lead changes again and again; each time, requests wait for about a second.
           description: Look for nodes that are short of CPU, for disks that sync slowly, for a network that loses packets.
-      - alert: DurableStreamsFollowerBehind
-        expr: durable_streams_raft_follower_lag_entries > 5000 and durable_streams_raft_follower_heard == 1
+      - alert: DurableStreamsFollowerLagging
+        expr: durable_streams_raft_follower_lag_entries > 5000 and durable_streams_raft_follower_active == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.peer }} lacks {{ $value }} log entries, and does not catch up."
           description: Its disk or its CPU is too slow for what is written, or the disk is full; durable-streams admin status.
-      - alert: DurableStreamsReplicasDiffer
-        expr: sum by (namespace, job) (increase(durable_streams_raft_replicas_differ_total[1h])) > 0
+      - alert: DurableStreamsReplicaDivergence
+        expr: sum by (namespace, job) (increase(durable_streams_raft_state_hash_mismatches_total[1h])) > 0
         labels: {severity: critical}
         annotations:
           summary: One node shows other streams than another, though both applied the same log.
@@ -68,7 +68,7 @@ groups:
         annotations:
           summary: "{{ or $labels.pod $labels.instance }} does not reach {{ $labels.peer }}, though all nodes run."
           description: Its log says why, once. A network policy, a name that does not resolve, another address?
-      - alert: DurableStreamsPeerRefused
+      - alert: DurableStreamsPeerRejected
         expr: sum by (namespace, job, reason) (increase(durable_streams_peer_rejected_total[15m])) > 0
         for: 5m
         labels: {severity: warning}
@@ -84,16 +84,16 @@ groups:
         annotations:
           summary: "One sync in a hundred takes {{ $value | humanizeDuration }} on {{ or $labels.pod $labels.instance }}."
           description: Every append waits for a majority's disks. A node whose disk hangs gives up its lead.
-      - alert: DurableStreamsDiskFilling
+      - alert: DurableStreamsDiskSpaceLow
         expr: durable_streams_disk_free_bytes < 3 * durable_streams_disk_reserve_bytes
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize1024 }}B are free on {{ or $labels.pod $labels.instance }}; appends end soon."
           description: Make the volume larger, delete streams, or keep less (prefixes with retain-bytes, retain-age, ttl).
-      - alert: DurableStreamsAppendsRefused
+      - alert: DurableStreamsAppendsRejected
         expr: >-
-          durable_streams_disk_refusing == 1
+          durable_streams_disk_writes_rejected == 1
           and on (namespace, job, pod, instance) durable_streams_raft_is_leader == 1
         for: 1m
         labels: {severity: critical}
@@ -101,13 +101,13 @@ groups:
           summary: "The disk of {{ or $labels.pod $labels.instance }}, which leads, is almost full: appends are refused."
           description: Reads and deletes go on. Make the volume larger, or delete streams.
       - alert: DurableStreamsDiskFull
-        expr: durable_streams_disk_refusing == 1 or durable_streams_takes_no_entries == 1
+        expr: durable_streams_disk_writes_rejected == 1 or durable_streams_follower_disk_full == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ or $labels.pod $labels.instance }} is almost full: it may not lead, and takes no more."
           description: With too many like that, appends are refused. Make the volume larger, or delete streams.
-      - alert: DurableStreamsErrors
+      - alert: DurableStreamsHighErrorRate
         expr: >-
           sum by (namespace, job) (rate(durable_streams_http_requests_total{status=~"5.."}[5m]))
           / sum by (namespace, job) (rate(durable_streams_http_requests_total[5m])) > 0.01
@@ -125,7 +125,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests are refused, for more comes than can be done."
           description: More gateways for more readers; more CPU for the node that leads, or faster disks, for more appends.
-      - alert: DurableStreamsEventLoopSlow
+      - alert: DurableStreamsHighEventLoopLag
         expr: >-
           histogram_quantile(0.99, sum by (namespace, job, pod, instance, le)
           (rate(durable_streams_event_loop_lag_seconds_bucket[5m]))) > 0.25
@@ -134,19 +134,19 @@ groups:
         annotations:
           summary: "{{ or $labels.pod $labels.instance }} comes {{ $value | humanizeDuration }} late to what is due."
           description: It is short of CPU (is it throttled?), or does too much. Elections follow.
-      - alert: DurableStreamsClockDoubted
-        expr: durable_streams_wall_clock_doubted == 1
+      - alert: DurableStreamsClockSkew
+        expr: durable_streams_wall_clock_untrusted == 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ or $labels.pod $labels.instance }} was set forward, and is not believed for now."
           description: Check the machine's time service. No Stream-Expires-At is taken for passed because of it.
-      - alert: DurableStreamsCertificateEnds
-        expr: durable_streams_certificate_ends_seconds - time() < 14 * 86400
+      - alert: DurableStreamsCertificateExpiring
+        expr: durable_streams_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "A certificate of {{ or $labels.pod $labels.instance }} (for {{ $labels.of }}) ends in {{ $value | humanizeDuration }}."
+          summary: "A certificate of {{ or $labels.pod $labels.instance }} (for {{ $labels.listener }}) ends in {{ $value | humanizeDuration }}."
           description: Then nobody connects any more. durable-streams secure DIR --renew makes a new one; no restart is needed.
       - alert: DurableStreamsBackupMissing
         # Told by kube-state-metrics. A release of another name needs that of its CronJob here.
@@ -159,8 +159,8 @@ groups:
         annotations:
           summary: "{{ $labels.cronjob }} has made no backup for {{ $value | humanizeDuration }}."
           description: kubectl logs of its newest job says why. Credentials that have ended, as a rule, or a place that is full.
-      - alert: DurableStreamsNotOnDisk
-        expr: durable_streams_syncs_to_disk == 0
+      - alert: DurableStreamsInMemoryMode
+        expr: durable_streams_storage_durable == 0
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -28,8 +28,8 @@
 {{- fail "ingress and httpRoute lead to the gateways, and gateway.enabled is false" -}}
 {{- end -}}
 {{- with .Values.backup -}}
-{{- if and (or .enabled .restore) (not (or (hasPrefix "s3://" .place) (and .existingClaim (hasPrefix "/backups" .place)))) -}}
-{{- fail "backup.place: where to? s3://BUCKET/PREFIX; or /backups, with a claim of yours as backup.existingClaim" -}}
+{{- if and (or .enabled .restore) (not (or (hasPrefix "s3://" .repository) (and .existingClaim (hasPrefix "/backups" .repository)))) -}}
+{{- fail "backup.repository: where to? s3://BUCKET/PREFIX; or /backups, with a claim of yours as backup.existingClaim" -}}
 {{- end -}}
 {{- end -}}
 {{- with .Values.gateway.autoscaling -}}

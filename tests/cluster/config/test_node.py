@@ -440,7 +440,10 @@ def test_arguments_are_values_of_the_file_by_setting() -> None:
     ("arguments", "says"),
     [
         ({"in-memory": 1}, "argument in_memory: in-memory must be true or false, not 1"),
-        ({"yjs.merge-after": "100"}, "yjs.merge-after (argument yjs.merge_after): '100' is too little"),
+        (
+            {"yjs.compaction-threshold": "100"},
+            "yjs.compaction-threshold (argument yjs.compaction_threshold): '100' is too little",
+        ),
         ({"max-append-bytes": "lots"}, "max-append-bytes (argument max_append_bytes): 'lots' is not a size"),
         ({"node": None}, "argument node: node must be a string, not None"),
     ],

@@ -150,7 +150,7 @@ def test_it_says_what_it_sees() -> None:
         "free_bytes": 70 * MIB,
         "size_bytes": 1000 * MIB,
         "reserve_bytes": WANTED,
-        "refusing": 1,
+        "writes_rejected": 1,
     }
 
 

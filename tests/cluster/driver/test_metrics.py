@@ -26,7 +26,7 @@ def test_single_node_reports_leadership_and_advancing_indexes() -> None:
         metrics = registered(world)
         before = scrape(metrics)
         assert [before[f"raft_{name}{{}}"] for name in ("is_leader", "has_leader", "is_voter", "voters")] == [1] * 4
-        assert (before["cluster_info{cluster=c-1,node=n1}"], before["syncs_to_disk{}"]) == (1, 0)
+        assert (before["cluster_info{cluster=c-1,node=n1}"], before["storage_durable{}"]) == (1, 0)
         assert before["inflight_bytes{}"] == before["proposals_pending{}"] == before["raft_snapshots_sent_total{}"] == 0
         await world.streams.create(create("s"))
         await asyncio.sleep(90)
@@ -42,7 +42,7 @@ def test_single_node_reports_leadership_and_advancing_indexes() -> None:
 def test_reports_disk_space(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         world = await started()
-        disk = {"free_bytes": 7, "size_bytes": 9, "reserve_bytes": 8, "refusing": 1}
+        disk = {"free_bytes": 7, "size_bytes": 9, "reserve_bytes": 8, "writes_rejected": 1}
         monkeypatch.setattr(world.driver.space, "metrics", lambda: disk)
         found = scrape(registered(world))
         assert {name: found[f"disk_{name}{{}}"] for name in disk} == disk
@@ -62,7 +62,7 @@ def test_a_leader_shows_how_far_behind_each_follower_is() -> None:
             await asyncio.sleep(1)
         found = scrape(metrics)
         assert [found[f"raft_follower_lag_entries{{peer={peer}}}"] for peer in (NEXT, OTHER)] == [0, 3]
-        assert [found[f"raft_follower_heard{{peer={peer}}}"] for peer in (NEXT, OTHER)] == [1, 0]
+        assert [found[f"raft_follower_active{{peer={peer}}}"] for peer in (NEXT, OTHER)] == [1, 0]
 
     simulate(main)
 
@@ -86,7 +86,7 @@ def test_what_happens_is_counted() -> None:
             "snapshots_sent": 1,
             "snapshots_sent_bytes": 1000,
             "snapshots_installed": 1,
-            "replicas_differ": 1,
+            "state_hash_mismatches": 1,
         }
         found = scrape(metrics)
         assert {name: found[f"raft_{name}_total{{}}"] for name in expected} == expected

@@ -356,7 +356,7 @@ def test_what_it_tells_prometheus() -> None:
             writer.write(SSE.encode())
             await reader.readuntil(b'"upToDate":true}\n\n')
             said = (await one.ops("/metrics")).text
-            assert "durable_streams_upstream_tails 1.0" in said
+            assert "durable_streams_upstream_follows 1.0" in said
             assert 'durable_streams_live_readers{mode="sse"} 1.0' in said
             writer.close()
 

@@ -12,7 +12,13 @@ def test_a_new_node_has_every_series_at_zero() -> None:
     found = scrape(Metrics())
     assert found.pop(f"build_info{{version={__version__}}}") == 1
     assert set(found.values()) == {0}
-    for name in ("wal_syncs_total", "turns_total", "appends_total", "append_bytes_total", "wal_sync_seconds_count"):
+    for name in (
+        "wal_syncs_total",
+        "replica_steps_total",
+        "appends_total",
+        "append_bytes_total",
+        "wal_sync_seconds_count",
+    ):
         assert f"{name}{{}}" in found
     for name in ("live_readers{mode=sse}", "event_loop_lag_seconds_sum{}"):
         assert name in found
@@ -31,7 +37,7 @@ def test_counts_what_was_counted() -> None:
     found = scrape(metrics)
     assert found["appends_total{}"] == 2
     assert found["append_bytes_total{}"] == 300
-    assert found["wal_syncs_total{}"] == found["turns_total{}"] == 1
+    assert found["wal_syncs_total{}"] == found["replica_steps_total{}"] == 1
     assert found["live_readers{mode=sse}"] == 3
     assert found["http_requests_total{method=GET,status=200}"] == 2
     assert found["http_requests_total{method=POST,status=409}"] == 1

@@ -121,5 +121,5 @@ def test_nobody_is_asked_about_a_stranger() -> None:
 def test_dialer_rejects_listener_that_accept_refuses() -> None:
     accept = FirstIncarnation()
     assert accept(Identity("c1", N2, 5)) is None
-    with pytest.raises(Refused, match=r"^incarnation: n2 was incarnation 5, and comes as 6$"):
+    with pytest.raises(Refused, match=r"^instance_id: n2 was incarnation 5, and comes as 6$"):
         judge_listener(OWN, N2, accept, introduce(Identity("c1", N2, 6)))

@@ -294,7 +294,7 @@ def test_a_handler_that_fails_does_not_end_the_dialing(caplog: pytest.LogCapture
         one, two = Node("n1", "n2", accept=accept), Node("n2", accept=lambda _: Refused(Reason.INCARNATION, "not you"))
         async with started(two), started(one):
             one.peers.readdress(two.id, Address("localhost", two.peers.port))
-            await one.until(lambda: one.error("n2").startswith("refused: incarnation: not you"))
+            await one.until(lambda: one.error("n2").startswith("refused: instance_id: not you"))
         one, two = Node("n1", "n2", accept=accept), Node("n2", "n1")
         async with started(two), started(one):
             one.dials(two)

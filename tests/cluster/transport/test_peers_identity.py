@@ -16,9 +16,9 @@ from tests.cluster.transport.harness import Node, connected, run, started
 WIPED = Refused(Reason.INCARNATION, "it was wiped")
 STRANGERS = {
     "cluster": Identity("c2", NodeId("n2"), 1),
-    "itself": Identity("c1", NodeId("n1"), 1),
+    "self_connection": Identity("c1", NodeId("n1"), 1),
     "malformed": Identity("c1", NodeId("n2"), -1),
-    "incarnation": Identity("c1", NodeId("n2"), 2),
+    "instance_id": Identity("c1", NodeId("n2"), 2),
 }
 
 
@@ -50,9 +50,9 @@ def test_strangers_get_no_word_in(reason: str) -> None:
     [
         (Node("n2", "n1", cluster="c2"), "refused: cluster: this is a node of cluster c2"),
         (Node("n3", "n1"), "refused: target: this is n3"),
-        (Node("n2", "n1", accept=lambda who: WIPED), "refused: incarnation: it was wiped"),
+        (Node("n2", "n1", accept=lambda who: WIPED), "refused: instance_id: it was wiped"),
     ],
-    ids=["cluster", "target", "incarnation"],
+    ids=["cluster", "target", "instance_id"],
 )
 def test_a_dialer_that_is_refused_says_so_once_and_tries_on(
     other: Node, said: str, caplog: pytest.LogCaptureFixture
@@ -83,7 +83,7 @@ def test_a_dialer_believes_no_other_incarnation_either() -> None:
             port = two.peers.port
             await two.peers.stop()
             async with started(Node("n2", "n1", incarnation=2, port=port)):
-                await one.until(lambda: one.error("n2").startswith("incarnation: n2 was incarnation 1, and comes as 2"))
+                await one.until(lambda: one.error("n2").startswith("instance_id: n2 was incarnation 1, and comes as 2"))
                 assert not any(lane.connected for lane in one.peers.status()[two.id].values())
 
     run(play())
@@ -124,11 +124,11 @@ def test_whoever_has_forgotten_is_refused_at_both_ends_and_told() -> None:
             one.belong(two)
             two.peers.belong(Identity("c1", two.id, 1, str(two.address), begun), {one.id: one.address})
             await two.until(lambda: (one.id, "it forgot") in two.told_old)
-            await one.until(lambda: one.error("n2") == "old-image: it forgot")
+            await one.until(lambda: one.error("n2") == "stale_data_dir: it forgot")
             assert not two.send(one, b"a vote")
             assert not one.send(two, b"an entry")
             assert one.told_old == []
-            assert 'peer_rejected_total{reason="old-image"}' in one.metrics.render().decode()
+            assert 'peer_rejected_total{reason="stale_data_dir"}' in one.metrics.render().decode()
 
     run(play())
 

@@ -202,7 +202,7 @@ def test_one_that_does_not_belong_any_more_is_not_heard_and_is_told_why() -> Non
             one.peers.set_members({three.id: three.address})
             two.send(one, b"a word")
             two.send(one, b"a large word", Kind.BULK)
-            told = "refused: incarnation: it was removed"
+            told = "refused: instance_id: it was removed"
             await two.until(lambda: two.error("n1") == told)
             assert one.received[two.id] == []
             assert three.send(one, b"still here")

@@ -109,7 +109,7 @@ spec:
           automountServiceAccountToken: false
           containers:
           - args:
-            - 'exec durable-streams admin backup create "$PLACE" --target rel-durable-streams-0.rel-durable-streams-nodes.ns.svc.cluster.local:4438,rel-durable-streams.ns.svc.cluster.local:4438
+            - 'exec durable-streams admin backup create "$BACKUP_REPOSITORY" --target rel-durable-streams-0.rel-durable-streams-nodes.ns.svc.cluster.local:4438,rel-durable-streams.ns.svc.cluster.local:4438
               --keep 14 --rate 50MiB
 
               '
@@ -117,7 +117,7 @@ spec:
             - sh
             - -euc
             env:
-            - name: PLACE
+            - name: BACKUP_REPOSITORY
               value: /backups/streams
             image: registry.example.com/durable-streams:1.2.3
             imagePullPolicy: Always
@@ -394,14 +394,14 @@ spec:
       automountServiceAccountToken: false
       containers:
       - args:
-        - 'exec durable-streams admin restore "$PLACE" /data --node rel-durable-streams-0
+        - 'exec durable-streams admin restore "$BACKUP_REPOSITORY" /data --node rel-durable-streams-0
 
           '
         command:
         - sh
         - -euc
         env:
-        - name: PLACE
+        - name: BACKUP_REPOSITORY
           value: /backups/streams
         image: registry.example.com/durable-streams:1.2.3
         imagePullPolicy: Always

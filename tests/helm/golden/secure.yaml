@@ -76,7 +76,7 @@ spec:
           - args:
             - 'export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --allow admin --ttl 1d)
 
-              exec durable-streams admin backup create "$PLACE" --target rel-durable-streams-0.rel-durable-streams-nodes.ns.svc.cluster.local:4438,rel-durable-streams.ns.svc.cluster.local:4438
+              exec durable-streams admin backup create "$BACKUP_REPOSITORY" --target rel-durable-streams-0.rel-durable-streams-nodes.ns.svc.cluster.local:4438,rel-durable-streams.ns.svc.cluster.local:4438
               --keep 14 --rate 50MiB
 
               '
@@ -88,7 +88,7 @@ spec:
               value: /etc/durable-streams-auth/auth.toml
             - name: DURABLE_STREAMS_CA
               value: /etc/durable-streams-tls/ca.crt
-            - name: PLACE
+            - name: BACKUP_REPOSITORY
               value: s3://backups/streams
             - name: AWS_REGION
               value: eu-central-1

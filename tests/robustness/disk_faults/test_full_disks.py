@@ -44,7 +44,7 @@ def room(server: Server) -> dict[str, int]:
 
 
 def full(server: Server) -> bool:
-    return "durable_streams_takes_no_entries 1.0" in httpx.get(f"{server.ops_url}/metrics").text
+    return "durable_streams_follower_disk_full 1.0" in httpx.get(f"{server.ops_url}/metrics").text
 
 
 class Hog:
@@ -120,7 +120,7 @@ def test_one_disk_runs_full_and_the_cluster_goes_on(tmp_path: Path) -> None:
 
             until(moved, "nobody else leads")
             hog.leave(small, 0.8)
-            until(lambda: room(small)["refusing"] == 1, "it does not know")
+            until(lambda: room(small)["writes_rejected"] == 1, "it does not know")
             for at in servers.values():
                 write(at)
                 assert httpx.get(at.stream("s")).text == written

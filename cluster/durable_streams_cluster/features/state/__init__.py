@@ -1,6 +1,6 @@
 """Durable State: JSON streams whose messages are change events that insert, update and delete rows.
 
-- ``wiring``: the feature's entry point, and the append validator of the ``only-events`` policy.
+- ``wiring``: the feature's entry point, and the append validator of the ``validate-state-events`` policy.
 - ``materialize``: event validation, and the rows that a sequence of events produces.
 - ``routes``: the ``?view=state`` read view.
 - ``superseded``: detection of events that later events make redundant.

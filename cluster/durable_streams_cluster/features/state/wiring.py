@@ -20,7 +20,7 @@ def http_routes(streams: Streams, gateway: Gateway) -> HttpRoutes:
 
 
 def validate_events(command: Create | Append, policy: Policy) -> None:
-    """Enforce the ``only-events`` policy on a JSON body.
+    """Enforce the ``validate-state-events`` policy on a JSON body.
 
     Raises:
         BadRequest: A message is not a valid change event.

@@ -62,12 +62,12 @@ class Heard(Enum):
 
     DONE = "done"
     """It is all done."""
-    TAKEN = "taken"
+    TAKEN = "accepted"
     """Somebody works."""
-    LATE = "late"
+    LATE = "timeout"
     FAILED = "failed"
     """Nobody knows whether somebody does."""
-    UNREACHED = "unreached"
+    UNREACHED = "unreachable"
     """Nobody does."""
 
 
@@ -181,7 +181,7 @@ class Waking:
         subscriptions = self._subscribed.by_name.values()
         counts = {"all": len(subscriptions), "pending": sum(bool(each.pending) for each in subscriptions)}
         yield gauge("subscriptions", "Subscriptions: all, and those with pending work.", counts, "state")
-        yield counter("webhooks", "Webhook deliveries, by outcome.", self._webhook_outcomes, "outcome")
+        yield counter("webhook_deliveries", "Webhook deliveries, by outcome.", self._webhook_outcomes, "outcome")
 
     def _is_led(self, known: Known) -> bool:
         leads = self._led is not None and self._group.is_active_leader and self._group.term == self._led

@@ -15,8 +15,8 @@ containers:
     imagePullPolicy: {{ $.Values.image.pullPolicy }}
     env:
       {{- include "ds.secretEnv" $ | nindent 6 }}
-      - name: PLACE
-        value: {{ $backup.place | quote }}
+      - name: BACKUP_REPOSITORY
+        value: {{ $backup.repository | quote }}
       {{- with $backup.extraEnv }}
       {{- toYaml . | nindent 6 }}
       {{- end }}
@@ -57,5 +57,5 @@ volumes:
 export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --allow admin --ttl 1d)
 {{- end }}
 {{- $nodes := printf "%s-0.%s:4438,%s.%s.svc.%s:4438" (include "ds.fullname" .) (include "ds.domain" .) (include "ds.fullname" .) .Release.Namespace .Values.clusterDomain }}
-exec durable-streams admin backup create "$PLACE" --target {{ $nodes }} --keep {{ .Values.backup.keep }} --rate {{ .Values.backup.rate }}
+exec durable-streams admin backup create "$BACKUP_REPOSITORY" --target {{ $nodes }} --keep {{ .Values.backup.keep }} --rate {{ .Values.backup.rate }}
 {{- end -}}

@@ -7,7 +7,7 @@ terminationGracePeriodSeconds: {{ add (int .Values.nodes.preStopSeconds) (int .V
 securityContext:
   {{- include "ds.podSecurity" . | nindent 2 }}
 {{- include "ds.placement" (dict "root" . "of" .Values.nodes "affinity" (include "ds.nodeAffinity" .)) }}
-{{- with .Values.nodes.spreadBy }}
+{{- with .Values.nodes.topologyKey }}
 topologySpreadConstraints:
   - maxSkew: 1
     topologyKey: {{ . }}
@@ -49,7 +49,7 @@ startupProbe:
   httpGet: {path: /livez, port: ops, scheme: {{ $scheme }}}
   periodSeconds: 10
   timeoutSeconds: 5
-  failureThreshold: {{ .Values.nodes.startupChecks }}
+  failureThreshold: {{ .Values.nodes.startupProbe.failureThreshold }}
 # Only of this process: without a majority, on a full disk, with dead peers a restart would make it worse.
 livenessProbe:
   httpGet: {path: /livez, port: ops, scheme: {{ $scheme }}}

@@ -1,7 +1,7 @@
 {{- with .Values.backup.restore }}
 {{- $node := printf "%s-0" (include "ds.fullname" $) }}
-{{- $which := eq . "newest" | ternary "" (printf " --backup %s" .) }}
-{{- $run := printf "exec durable-streams admin restore \"$PLACE\" /data --node %s%s" $node $which }}
+{{- $which := eq . "latest" | ternary "" (printf " --backup %s" .) }}
+{{- $run := printf "exec durable-streams admin restore \"$BACKUP_REPOSITORY\" /data --node %s%s" $node $which }}
 # The volume of the first node, made of a backup; all others join it. See "A cluster from a backup" in the README.
 apiVersion: v1
 kind: PersistentVolumeClaim

@@ -401,7 +401,7 @@ def test_a_stream_may_take_events_only(event: Any, why: str) -> None:
         await world.streams.create(create("rooms/text"))
         assert isinstance(await world.streams.append(append("rooms/text", b"anything")), Appended)
 
-    play(main, "rooms/ only-events=on")
+    play(main, "rooms/ validate-state-events=on")
 
 
 def test_a_stream_that_is_forked_and_deleted_meanwhile() -> None:

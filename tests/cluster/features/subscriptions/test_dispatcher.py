@@ -36,8 +36,10 @@ def test_a_webhook_is_told_of_what_is_new_and_only_of_that() -> None:
         await asyncio.sleep(1)
         assert [each["path"] for each in office.hooks[-1][2]["streams"]] == ["a/old"]
         assert office.hooks[-1][2]["generation"] == 2
-        outcomes = {name: n for name, n in scrape(office.world.metrics).items() if name.startswith("webhooks_total")}
-        assert outcomes == {"webhooks_total{outcome=done}": 2}
+        outcomes = {
+            name: n for name, n in scrape(office.world.metrics).items() if name.startswith("webhook_deliveries_total")
+        }
+        assert outcomes == {"webhook_deliveries_total{outcome=done}": 2}
 
     play(main)
 

@@ -17,7 +17,7 @@ class Merging(Server):
     """Documents are merged when so little was written."""
 
     def environment(self) -> dict[str, str]:
-        return super().environment() | {"DURABLE_STREAMS_YJS_MERGE_AFTER": str(MERGE_AFTER)}
+        return super().environment() | {"DURABLE_STREAMS_YJS_COMPACTION_THRESHOLD": str(MERGE_AFTER)}
 
 
 class Answer(NamedTuple):

@@ -1,4 +1,4 @@
-{{- if .Values.nodes.rescue }}
+{{- if .Values.nodes.debugPod.enabled }}
 {{- range $ordinal := until (int .Values.nodes.replicas) }}
 {{- $claim := printf "data-%s-%d" (include "ds.fullname" $) $ordinal }}
 ---
@@ -6,7 +6,7 @@
 apiVersion: v1
 kind: Pod
 metadata:
-  name: "{{ include "ds.fullname" $ }}-rescue-{{ $ordinal }}"
+  name: "{{ include "ds.fullname" $ }}-debug-{{ $ordinal }}"
   namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.jobLabels" $ | nindent 4 }}
