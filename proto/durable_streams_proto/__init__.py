@@ -1,4 +1,5 @@
-"""Wire formats of the gRPC services, generated beside their .proto files by ``proto/generate.py``, and checked in.
+"""Protobuf messages and gRPC stubs of the Durable Streams services.
 
-What is stored on disk is not here: ``durable_streams_cluster.storage.codecs``.
+``proto/generate.py`` generates the code next to each .proto file, and the result is checked in. The on-disk formats are
+defined separately, in ``durable_streams_cluster.storage.codecs``.
 """

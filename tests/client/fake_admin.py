@@ -9,43 +9,43 @@ import grpc
 
 from durable_streams_client.admin.client import OWNERS
 from durable_streams_proto.v1.admin_pb2 import (
-    DiagnoseReply,
     DiagnoseRequest,
+    DiagnoseResponse,
     MemberStatus,
     OwnerUsage,
-    StatusReply,
     StatusRequest,
-    UsageReply,
+    StatusResponse,
     UsageRequest,
+    UsageResponse,
 )
 from durable_streams_proto.v1.admin_pb2_grpc import AdminServicer, add_AdminServicer_to_server
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest, Member, ReportReply
+from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeRequest, MemberChangeResponse, NodeStatusResponse
 
-N1 = Member(node="n1", incarnation=2**63 - 25, address="10.0.0.1:4439", voter=True)
-N2 = Member(node="n2", incarnation=2, address="10.0.0.2:4439", voter=True)
-N3 = Member(node="n3", incarnation=3, address="[fd00::3]:4439", rises=True)
+N1 = Member(node="n1", instance_id=2**63 - 25, address="10.0.0.1:4439", voter=True)
+N2 = Member(node="n2", instance_id=2, address="10.0.0.2:4439", voter=True)
+N3 = Member(node="n3", instance_id=3, address="[fd00::3]:4439", auto_promote=True)
 GIB = 2**30
 
 
-def status(*, current: bool = True) -> StatusReply:
+def status(*, current: bool = True) -> StatusResponse:
     """Of three members: a leader, one that does not answer, and a learner that is on its way."""
-    leads = ReportReply(
+    leads = NodeStatusResponse(
         node="n1",
         version="0.1.0",
-        role=ReportReply.LEADER,
+        role=NodeStatusResponse.LEADER,
         term=7,
         leader="n1",
         first_index=100,
         last_index=1205,
         committed_index=1204,
         applied_index=1204,
-        disk_free=20 * GIB,
-        disk_size=100 * GIB,
+        disk_free_bytes=20 * GIB,
+        disk_size_bytes=100 * GIB,
     )
-    learns = ReportReply(
+    learns = NodeStatusResponse(
         node="n3",
         version="0.1.0",
-        role=ReportReply.FOLLOWER,
+        role=NodeStatusResponse.FOLLOWER,
         term=7,
         leader="n1",
         first_index=1,
@@ -59,41 +59,41 @@ def status(*, current: bool = True) -> StatusReply:
         MemberStatus(member=N2, error="10.0.0.2:4439: no answer within 2 s", match_index=1200, lag=4),
         MemberStatus(member=N3, reachable=True, report=learns, match_index=900, lag=304),
     ]
-    return StatusReply(cluster="c-1", leader="n1", term=7, current=current, members=rows)
+    return StatusResponse(cluster="c-1", leader="n1", term=7, leader_confirmed=current, members=rows)
 
 
 class Node(AdminServicer):
     """Gives the answers in ``replies``, one after the other and the last for good; an exception is a gRPC status."""
 
-    def __init__(self, *replies: ChangeReply | grpc.StatusCode, said: StatusReply | None = None) -> None:
+    def __init__(self, *replies: MemberChangeResponse | grpc.StatusCode, said: StatusResponse | None = None) -> None:
         self.replies = list(replies)
         self.said = said
-        self.asked: list[ChangeRequest] = []
+        self.asked: list[MemberChangeRequest] = []
         self.looked: list[StatusRequest] = []
         self.target = ""
         self.owners: list[OwnerUsage] = []
         """By name."""
 
-    def Status(self, request: StatusRequest, context: Any) -> StatusReply:  # noqa: N802
+    def Status(self, request: StatusRequest, context: Any) -> StatusResponse:  # noqa: N802
         self.looked.append(request)
         if self.said is None:
             context.abort(grpc.StatusCode.UNAVAILABLE, "this node is of no cluster yet: waits for n2")
         assert self.said is not None
         return self.said
 
-    def Usage(self, request: UsageRequest, context: Any) -> UsageReply:  # noqa: N802
+    def Usage(self, request: UsageRequest, context: Any) -> UsageResponse:  # noqa: N802
         behind = [each for each in self.owners if each.owner > request.after]
-        return UsageReply(owners=behind[:OWNERS])
+        return UsageResponse(owners=behind[:OWNERS])
 
-    def Diagnose(self, request: DiagnoseRequest, context: Any) -> DiagnoseReply:  # noqa: N802
-        return DiagnoseReply(parts={"log.txt": "all is well\n", "../evil": "x"})
+    def Diagnose(self, request: DiagnoseRequest, context: Any) -> DiagnoseResponse:  # noqa: N802
+        return DiagnoseResponse(files={"log.txt": "all is well\n", "../evil": "x"})
 
-    def Change(self, request: ChangeRequest, context: Any) -> ChangeReply:  # noqa: N802
+    def ChangeMembership(self, request: MemberChangeRequest, context: Any) -> MemberChangeResponse:  # noqa: N802
         self.asked.append(request)
         reply = self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]
         if isinstance(reply, grpc.StatusCode):
             context.abort(reply, "as the test says")
-        assert isinstance(reply, ChangeReply)
+        assert isinstance(reply, MemberChangeResponse)
         return reply
 
 

@@ -30,7 +30,7 @@ class Call:
         await self.connected.wait()
         return Metadata(("ds-max-append-bytes", str(BATCH_BYTES + 1)))
 
-    async def write(self, requests: pb.WriteRequests) -> None:
+    async def write(self, requests: pb.WriteRequestBatch) -> None:
         self.messages += 1
         self.got += requests.requests
 
@@ -49,17 +49,17 @@ class Call:
 
     def answer(self, body: bytes, **result: Any) -> None:
         """To the newest request with this body."""
-        number = next(each.number for each in reversed(self.got) if each.append.body == body)
-        self._replies.put_nowait(pb.WriteReplies(replies=[pb.WriteReply(number=number, **result)]))
+        number = next(each.request_id for each in reversed(self.got) if each.append.body == body)
+        self._replies.put_nowait(pb.WriteResponseBatch(responses=[pb.WriteResponse(request_id=number, **result)]))
 
     def store(self, body: bytes, *, duplicate: bool = False) -> None:
-        self.answer(body, append=pb.AppendReply(next_offset=body.decode(), duplicate=duplicate))
+        self.answer(body, append=pb.AppendResponse(next_offset=body.decode(), duplicate=duplicate))
 
     def refuse(self, body: bytes, code: "pb.Error.Code.ValueType", **more: Any) -> None:
         self.answer(body, error=pb.Error(code=code, message=pb.Error.Code.Name(code).lower(), **more))
 
     def leave(self) -> None:
-        self._replies.put_nowait(pb.WriteReplies(ends=True))
+        self._replies.put_nowait(pb.WriteResponseBatch(draining=True))
 
     def end(self) -> None:
         self._replies.put_nowait(grpc.aio.EOF)

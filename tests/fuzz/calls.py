@@ -13,7 +13,7 @@ from tests.fuzz.requests import LIMITS, stored
 def check_calls(data: bytes) -> None:
     """Any batch of Write."""
     try:
-        batch = pb.WriteRequests.FromString(data)
+        batch = pb.WriteRequestBatch.FromString(data)
     except DecodeError:
         return  # gRPC hands nothing on that is no message.
     for request in batch.requests:

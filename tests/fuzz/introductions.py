@@ -22,16 +22,16 @@ def check_introductions(data: bytes) -> None:
     """Any message: nothing but ``ValueError`` may be raised; what is read is lawful, and arrives as it is."""
     try:
         if data[:1] == b"\1":
-            _check_wish(pb.ChangeRequest.FromString(data[1:]))
+            _check_wish(pb.MemberChangeRequest.FromString(data[1:]))
         else:
-            _check_said(pb.Introduction.FromString(data[1:]))
+            _check_said(pb.BootstrapStatus.FromString(data[1:]))
     except DecodeError:
         return  # gRPC hands nothing on that is no message.
     except ValueError as error:
         told(error)
 
 
-def _check_said(message: pb.Introduction) -> None:
+def _check_said(message: pb.BootstrapStatus) -> None:
     said = said_from_wire(message)
     assert is_node(said.node)
     assert 0 < said.incarnation < 2**63
@@ -43,7 +43,7 @@ def _check_said(message: pb.Introduction) -> None:
     assert said_from_wire(said_to_wire(said)) == said
 
 
-def _check_wish(message: pb.ChangeRequest) -> None:
+def _check_wish(message: pb.MemberChangeRequest) -> None:
     wish: Asked = wish_from_wire(message)
     match wish:
         case Join(member) | AddLearner(member):

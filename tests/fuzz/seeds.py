@@ -292,28 +292,33 @@ IDENTITIES = (
     b'{"node":"n1","incarnation":7,"more":' + b"[" * 1100 + b"]" * 1100 + b"}",
     b'{"node":"n1","incarnation":' + b"9" * 3000 + b"}",
 )
-_MEMBER = pb.Member(node="n2", incarnation=8, address="[::1]:4439", voter=True, rises=True)
-_SAID = pb.Introduction(
-    node="n1", incarnation=7, cluster="c-1", record=[_MEMBER], begun=True, initial=[pb.Member(node="n3", address="h:1")]
+_MEMBER = pb.Member(node="n2", instance_id=8, address="[::1]:4439", voter=True, auto_promote=True)
+_SAID = pb.BootstrapStatus(
+    node="n1",
+    instance_id=7,
+    cluster="c-1",
+    founding_members=[_MEMBER],
+    bootstrapped=True,
+    initial_members=[pb.Member(node="n3", address="h:1")],
 )
 INTRODUCTIONS = (
     b"\0" + _SAID.SerializeToString(),
     *(
         b"\1" + request.SerializeToString()
         for request in (
-            pb.ChangeRequest(cluster="c-1", join=_MEMBER),
-            pb.ChangeRequest(add=_MEMBER, handed_on=True),
-            pb.ChangeRequest(promote="n1"),
-            pb.ChangeRequest(remove="n1"),
-            pb.ChangeRequest(readdress=pb.Readdress(node="n1", address="h:1")),
-            pb.ChangeRequest(transfer="n1"),
-            pb.ChangeRequest(transfer=""),
+            pb.MemberChangeRequest(cluster="c-1", join=_MEMBER),
+            pb.MemberChangeRequest(add=_MEMBER, forwarded=True),
+            pb.MemberChangeRequest(promote="n1"),
+            pb.MemberChangeRequest(remove="n1"),
+            pb.MemberChangeRequest(update=pb.MemberUpdate(node="n1", address="h:1")),
+            pb.MemberChangeRequest(transfer="n1"),
+            pb.MemberChangeRequest(transfer=""),
         )
     ),
 )
 
 CALLS = tuple(
-    streams.WriteRequests(requests=[streams.WriteRequest(number=number, **{kind: request})]).SerializeToString()
+    streams.WriteRequestBatch(requests=[streams.WriteRequest(request_id=number, **{kind: request})]).SerializeToString()
     for number, (kind, request) in enumerate(
         (
             ("append", streams.AppendRequest(path="a", content_type="text/plain", body=b"x")),

@@ -9,7 +9,7 @@ from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.raft import Remove
 from durable_streams_cluster.replica import log_compaction
 from durable_streams_cluster.transport.rpc_codec import Asked
-from durable_streams_proto.v1.peer_pb2 import ChangeReply
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.simulation.faults import KINDS, Faults, fault
 from tests.simulation.node import BrokenConnection, Life, Node
 
@@ -30,13 +30,13 @@ async def ask_for(world: "World", wish: Asked) -> bool:
     if life is None:
         return False
 
-    async def change(life: Life) -> ChangeReply:
+    async def change(life: Life) -> MemberChangeResponse:
         return await life.endpoint.change(wish, "", handed_on=False)
 
     with contextlib.suppress(BrokenConnection, TimeoutError, ClusterError):
         reply = await asyncio.wait_for(life.ask(lambda: change(life), 0.001, 0.001), ASKS_S)
-        world.note("operator", f"{wish}: {reply.result} {reply.text}")
-        return bool(reply.result == ChangeReply.DONE)
+        world.note("operator", f"{wish}: {reply.result} {reply.message}")
+        return bool(reply.result == MemberChangeResponse.DONE)
     return False
 
 

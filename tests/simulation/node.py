@@ -31,7 +31,7 @@ from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport.rpc_codec import Asked
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ReportReply
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 from tests.cluster.features.yjs.inline_merger import Here
 from tests.simulation.bounds import MERGED_AFTER, POLICIES
 from tests.simulation.disk import NodeDisk
@@ -92,7 +92,7 @@ class Contacts:
 
         return await self._ask(address, ask, INTRODUCE_S)
 
-    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> ChangeReply:
+    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
         return await self._ask(address, lambda there: there.change(wish, cluster, handed_on=handed_on), CHANGE_S)
 
     async def _ask(self, address: str, what: Callable[[PeerEndpoint], Awaitable[T]], within_s: float) -> T:
@@ -225,7 +225,7 @@ class Life:
             persist=self._keep,
             client_address="",
             on_payload=self.driver.deliver,
-            local_status=ReportReply,
+            local_status=NodeStatusResponse,
         )
         self._membership.resolve(membership)
         membership.start()

@@ -13,17 +13,18 @@ from durable_streams_client.transport.grpc.transport import metadata_of
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import Token
 from durable_streams_proto.v1.admin_pb2 import (
-    CopyReply,
-    CopyRequest,
+    CheckpointManifest,
+    CheckpointRequest,
+    CheckpointResponse,
     DiagnoseRequest,
     OwnerUsage,
-    StatusReply,
     StatusRequest,
+    StatusResponse,
     UsageRequest,
 )
 from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest
-from durable_streams_proto.v1.streams_pb2 import NodesReply, NodesRequest
+from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
+from durable_streams_proto.v1.streams_pb2 import TopologyRequest, TopologyResponse
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
 
 CONNECT_S = 3.0
@@ -63,7 +64,7 @@ class Diagnosis(NamedTuple):
 class Copied:
     """What a node gives to a backup."""
 
-    def __init__(self, target: str, made: CopyReply.Made, call: Any) -> None:
+    def __init__(self, target: str, made: CheckpointManifest, call: Any) -> None:
         self.made = made
         self._target = target
         self._call = call
@@ -72,15 +73,15 @@ class Copied:
         """The bytes of these of ``made.files``, one after the other; to be asked for once. Raises AdminError."""
         left = sum(self.made.files[number].size for number in wanted)
         try:
-            await self._call.write(CopyRequest(wanted=wanted))
+            await self._call.write(CheckpointRequest(file_indexes=wanted))
             await self._call.done_writing()
             while left:
                 async with asyncio.timeout(PIECE_S):
                     reply = await self._call.read()
-                if not isinstance(reply, CopyReply):
+                if not isinstance(reply, CheckpointResponse):
                     break
-                left -= len(reply.piece)
-                yield reply.piece
+                left -= len(reply.chunk)
+                yield reply.chunk
         except grpc.aio.AioRpcError as error:
             raise AdminError(f"{self._target} has ended the backup: {_words(error)}. {_AGAIN}") from error
         except TimeoutError:
@@ -109,7 +110,7 @@ class Admin:
         self._targets = targets
         self._timeout_s = timeout_s
 
-    async def status(self, *, members_only: bool = False) -> StatusReply:
+    async def status(self, *, members_only: bool = False) -> StatusResponse:
         """Who belongs to the cluster and, unless ``members_only``, how they are.
 
         A node that hears from no leader may have been removed, or be cut off: it is believed when no other one knows
@@ -127,7 +128,7 @@ class Admin:
                         _check_welcome(error)
                         failures.append(f"{target}: {_words(error)}")
                         continue
-                    if reply.current:
+                    if reply.leader_confirmed:
                         return reply
                     outdated = outdated or reply
         except TimeoutError:
@@ -179,17 +180,17 @@ class Admin:
 
     async def _copied(self, target: str, channel: grpc.aio.Channel) -> "Copied":
         """Raises OSError: it does not answer."""
-        call, wait_s = AdminStub(channel).Copy(metadata=self._metadata()), max(self._timeout_s, COPY_S)
+        call, wait_s = AdminStub(channel).Checkpoint(metadata=self._metadata()), max(self._timeout_s, COPY_S)
         try:
             async with asyncio.timeout(wait_s):
                 first = await call.read()
         except TimeoutError:
             raise OSError(f"no copy within {wait_s:g} s") from None
-        if not isinstance(first, CopyReply):
+        if not isinstance(first, CheckpointResponse):
             raise OSError("it ended the call")  # as one that does not answer
-        return Copied(target, first.made, call)
+        return Copied(target, first.manifest, call)
 
-    async def change(self, request: ChangeRequest) -> ChangeReply:
+    async def change(self, request: MemberChangeRequest) -> MemberChangeResponse:
         """Change the membership, or who leads; return once that is done. While there is no leader, it is asked again.
 
         Raises:
@@ -203,8 +204,8 @@ class Admin:
                 reply = await self._ask(target, request, max(end - loop.time(), LEAST_S))
                 if isinstance(reply, str):
                     failures.append(f"{target}: {reply}")
-                elif reply.result == ChangeReply.NO_LEADER:
-                    leaderless = reply.text
+                elif reply.result == MemberChangeResponse.NO_LEADER:
+                    leaderless = reply.message
                 else:
                     return _done(reply)
             if leaderless is None:
@@ -232,26 +233,26 @@ class Admin:
             raise _unreachable([f"{target}: {why}" for target, why in sorted(found.failures.items())])
         return found
 
-    async def leader(self) -> StatusReply:
+    async def leader(self) -> StatusResponse:
         """Return the status as soon as there is a leader that others follow. Raises AdminError."""
         try:
             async with asyncio.timeout(self._timeout_s):
                 while True:
                     reply = await self.status()
-                    if reply.current and reply.leader:
+                    if reply.leader_confirmed and reply.leader:
                         return reply
                     await asyncio.sleep(AGAIN_S)
         except TimeoutError:
             step = "Next step: see who answers with durable-streams admin status"
             raise AdminError(f"nobody leads within {self._timeout_s:g} s. {step}") from None
 
-    async def _ask(self, target: str, request: ChangeRequest, timeout_s: float) -> ChangeReply | str:
+    async def _ask(self, target: str, request: MemberChangeRequest, timeout_s: float) -> MemberChangeResponse | str:
         """The answer of one node; or why it was not asked."""
         asked = False
         try:
             async with self._reach(target) as channel:
                 asked = True
-                return await AdminStub(channel).Change(request, timeout=timeout_s, metadata=self._metadata())
+                return await AdminStub(channel).ChangeMembership(request, timeout=timeout_s, metadata=self._metadata())
         except grpc.aio.AioRpcError as error:
             _check_welcome(error)
             if error.code() is grpc.StatusCode.INVALID_ARGUMENT:
@@ -288,13 +289,15 @@ class Admin:
         try:
             async with asyncio.timeout(timeout_s), self._reach(target) as channel:
                 try:
-                    first = await StreamsStub(channel).Nodes(NodesRequest(), metadata=self._metadata()).read()
-                    if isinstance(first, NodesReply):
+                    first = (
+                        await StreamsStub(channel).WatchTopology(TopologyRequest(), metadata=self._metadata()).read()
+                    )
+                    if isinstance(first, TopologyResponse):
                         name, others = first.node, [each.target for each in first.nodes if each.name != first.node]
                 except grpc.aio.AioRpcError:
                     pass  # Of no cluster yet: it tells what it waits for.
                 reply = await AdminStub(channel).Diagnose(DiagnoseRequest(), metadata=self._metadata())
-                found.parts[name] = dict(reply.parts)
+                found.parts[name] = dict(reply.files)
         except TimeoutError:
             found.failures[target] = f"no answer within {timeout_s:g} s"
         except (grpc.aio.AioRpcError, OSError) as error:
@@ -310,12 +313,12 @@ def _check_welcome(error: Exception) -> None:
         raise AdminError(f"{error.details()}. {step}") from None
 
 
-def _done(reply: ChangeReply) -> ChangeReply:
-    if reply.result == ChangeReply.DONE:
+def _done(reply: MemberChangeResponse) -> MemberChangeResponse:
+    if reply.result == MemberChangeResponse.DONE:
         return reply
-    if reply.result == ChangeReply.REFUSED:
-        raise AdminError(reply.text)
-    raise AdminError(f"it may or may not be done: {reply.text}. {_LOOK}")
+    if reply.result == MemberChangeResponse.REJECTED:
+        raise AdminError(reply.message)
+    raise AdminError(f"it may or may not be done: {reply.message}. {_LOOK}")
 
 
 def _unreachable(failures: Sequence[str]) -> AdminError:

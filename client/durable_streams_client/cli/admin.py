@@ -15,7 +15,7 @@ from durable_streams_client.admin.client import Admin, AdminError
 from durable_streams_client.cli import admin_output, argtypes, backup, common
 from durable_streams_client.cli.output import printable
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest, Member
+from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeRequest, MemberChangeResponse
 
 _EPILOG = """\
 Any node answers at its --grpc address, and forwards changes to the leader.
@@ -168,21 +168,21 @@ async def _execute(action: str, options: argparse.Namespace) -> str:
             return await _doctor(admin, options.file)
         case "add":
             node, address = options.member
-            joins = Member(node=node, address=address, rises=not options.learner)
-            changed = await admin.change(ChangeRequest(join=joins))
+            joins = Member(node=node, address=address, auto_promote=not options.learner)
+            changed = await admin.change(MemberChangeRequest(join=joins))
         case "promote":
             node = options.node
-            changed = await admin.change(ChangeRequest(promote=node))
+            changed = await admin.change(MemberChangeRequest(promote=node))
         case "remove":
             node = options.node
-            changed = await admin.change(ChangeRequest(remove=node))
+            changed = await admin.change(MemberChangeRequest(remove=node))
         case other:
             raise AssertionError(other)
-    return admin_output.change_json(changed) if as_json else f"{printable(changed.text) or _become(node, changed)}\n"
+    return admin_output.change_json(changed) if as_json else f"{printable(changed.message) or _become(node, changed)}\n"
 
 
 async def _transfer(admin: Admin, to: str | None, *, as_json: bool) -> str:
-    await admin.change(ChangeRequest(transfer=to or ""))
+    await admin.change(MemberChangeRequest(transfer=to or ""))
     now = await admin.leader()
     if to not in (None, now.leader):
         raise AdminError(f"{now.leader} leads in term {now.term}, and not {to}. Next step: ask again")
@@ -236,13 +236,13 @@ def _plain(name: str) -> str:
     return plain.lstrip(".") or "_"
 
 
-def _become(node: str, reply: ChangeReply) -> str:
+def _become(node: str, reply: MemberChangeResponse) -> str:
     """Describe the member's state after the change."""
     member = next((each for each in reply.members if each.node == node), None)
     if member is None:
         return f"{node} belongs to the cluster no more. Its process can be ended, and its data directory deleted"
     if member.voter:
         return f"{node} is a voter"
-    if member.rises:
+    if member.auto_promote:
         return f"{node} is a learner, and a voter as soon as it has caught up: see durable-streams admin status"
     return f"{node} is a learner until it is promoted: durable-streams admin promote {node}"

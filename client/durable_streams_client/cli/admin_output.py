@@ -4,13 +4,13 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 
 from durable_streams_client.cli.output import printable, table
-from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusReply
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, Member, ReportReply
+from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusResponse
+from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeResponse, NodeStatusResponse
 
 _ROLES: Mapping[int, str] = {
-    ReportReply.FOLLOWER: "follower",
-    ReportReply.CANDIDATE: "candidate",
-    ReportReply.LEADER: "leader",
+    NodeStatusResponse.FOLLOWER: "follower",
+    NodeStatusResponse.CANDIDATE: "candidate",
+    NodeStatusResponse.LEADER: "leader",
 }
 _GIB = 2**30
 _NOT_CURRENT = "no leader was heard from: this is what the node that was asked knows, and may be out of date"
@@ -19,14 +19,14 @@ _NOT_CURRENT = "no leader was heard from: this is what the node that was asked k
 # --- Tables
 
 
-def status_text(reply: StatusReply) -> str:
+def status_text(reply: StatusResponse) -> str:
     """Return a header, a row for each member, and a note for each member that is unreachable or not ready."""
     answer = sum(row.reachable for row in reply.members)
     leads = f"led by {reply.leader} in term {reply.term}" if reply.leader else f"nobody leads, in term {reply.term}"
     lines = [f"cluster {reply.cluster}, {leads}; {answer} of {len(reply.members)} members answer", ""]
     head = "NODE MEMBER ROLE STATE ADDRESS TERM FIRST LAST COMMITTED APPLIED LAG DISK VERSION"
     lines += table([head.split(" "), *map(_row, reply.members)])
-    notes = [] if reply.current else [_NOT_CURRENT]
+    notes = [] if reply.leader_confirmed else [_NOT_CURRENT]
     for row in reply.members:
         if not row.reachable:
             notes.append(f"{row.member.node} does not answer: {row.error}")
@@ -34,11 +34,11 @@ def status_text(reply: StatusReply) -> str:
     return "\n".join([*lines, *([""] if notes else []), *map(printable, notes)]) + "\n"
 
 
-def members_text(reply: StatusReply) -> str:
+def members_text(reply: StatusResponse) -> str:
     """Return a row for each member."""
     members = [row.member for row in reply.members]
-    rows = [(each.node, _kind(each), each.address, str(each.incarnation)) for each in members]
-    notes = [] if reply.current else ["", _NOT_CURRENT]
+    rows = [(each.node, _kind(each), each.address, str(each.instance_id)) for each in members]
+    notes = [] if reply.leader_confirmed else ["", _NOT_CURRENT]
     return "\n".join([*table([("NODE", "MEMBER", "ADDRESS", "DIRECTORY"), *rows]), *notes]) + "\n"
 
 
@@ -55,7 +55,11 @@ def _row(row: MemberStatus) -> Sequence[str]:
     lag = str(row.lag) if row.HasField("lag") else "-"
     if not row.reachable:
         return member.node, _kind(member), "-", _state(row), member.address, "-", "-", "-", "-", "-", lag, "-", "-"
-    disk = f"{report.disk_free / _GIB:.1f} of {report.disk_size / _GIB:.1f} GiB free" if report.disk_size else "none"
+    disk = (
+        f"{report.disk_free_bytes / _GIB:.1f} of {report.disk_size_bytes / _GIB:.1f} GiB free"
+        if report.disk_size_bytes
+        else "none"
+    )
     indexes = (report.term, report.first_index, report.last_index, report.committed_index, report.applied_index)
     about = (member.node, _kind(member), _ROLES.get(report.role, "-"), _state(row), member.address)
     return *about, *map(str, indexes), lag, disk, report.version
@@ -64,7 +68,7 @@ def _row(row: MemberStatus) -> Sequence[str]:
 def _kind(member: Member) -> str:
     if member.voter:
         return "voter"
-    return "learner, to be a voter" if member.rises else "learner"
+    return "learner, to be a voter" if member.auto_promote else "learner"
 
 
 def _state(row: MemberStatus) -> str:
@@ -78,20 +82,22 @@ def _state(row: MemberStatus) -> str:
 # --- JSON
 
 
-def status_json(reply: StatusReply) -> str:
+def status_json(reply: StatusResponse) -> str:
     """Return the full status. The fields of an unreachable member are null."""
     members = [_member(row.member) | _figures(row) for row in reply.members]
     return _json(_about(reply) | {"members": members})
 
 
-def members_json(reply: StatusReply) -> str:
+def members_json(reply: StatusResponse) -> str:
     """Return the membership."""
-    return _json({"cluster": reply.cluster, "current": reply.current} | _listed(row.member for row in reply.members))
+    return _json(
+        {"cluster": reply.cluster, "current": reply.leader_confirmed} | _listed(row.member for row in reply.members)
+    )
 
 
-def change_json(reply: ChangeReply) -> str:
+def change_json(reply: MemberChangeResponse) -> str:
     """Return the membership after a change."""
-    return _json({"cluster": reply.cluster, "text": reply.text} | _listed(reply.members))
+    return _json({"cluster": reply.cluster, "text": reply.message} | _listed(reply.members))
 
 
 def usage_json(owners: Sequence[OwnerUsage]) -> str:
@@ -100,14 +106,14 @@ def usage_json(owners: Sequence[OwnerUsage]) -> str:
     return _json({"owners": rows})
 
 
-def leader_json(reply: StatusReply) -> str:
+def leader_json(reply: StatusResponse) -> str:
     """Return the leader and its term."""
     return _json(_about(reply))
 
 
-def _about(reply: StatusReply) -> dict[str, object]:
+def _about(reply: StatusResponse) -> dict[str, object]:
     leader = reply.leader or None
-    return {"cluster": reply.cluster, "leader": leader, "term": reply.term, "current": reply.current}
+    return {"cluster": reply.cluster, "leader": leader, "term": reply.term, "current": reply.leader_confirmed}
 
 
 def _listed(members: Iterable[Member]) -> dict[str, object]:
@@ -118,10 +124,10 @@ def _member(member: Member) -> dict[str, object]:
     return {
         "node": member.node,
         # As text: it has more digits than JavaScript and jq keep of a number.
-        "incarnation": str(member.incarnation),
+        "incarnation": str(member.instance_id),
         "address": member.address,
         "voter": member.voter,
-        "rises": member.rises,
+        "rises": member.auto_promote,
     }
 
 
@@ -137,8 +143,8 @@ def _figures(row: MemberStatus) -> dict[str, object]:
         "last_index": report.last_index,
         "committed_index": report.committed_index,
         "applied_index": report.applied_index,
-        "disk_free_bytes": report.disk_free,
-        "disk_size_bytes": report.disk_size,
+        "disk_free_bytes": report.disk_free_bytes,
+        "disk_size_bytes": report.disk_size_bytes,
         "version": report.version,
     }
     if not row.reachable:

@@ -20,7 +20,7 @@ from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage.codecs import AppliedState
 from durable_streams_cluster.storage.identity import StoredIdentity
-from durable_streams_proto.v1.admin_pb2 import CopiedFile, CopyReply, CopyRequest
+from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest, CheckpointRequest, CheckpointResponse
 
 PIECE_BYTES = 256 * KIB
 """Larger ones take the node more time, not less (measured: 9 ms a MiB in pieces of 1 MiB, 5 in these)."""
@@ -34,7 +34,7 @@ LOOKS = 600
 
 T = TypeVar("T")
 Read = Callable[[], Awaitable[object]]
-Send = Callable[[CopyReply], Awaitable[None]]
+Send = Callable[[CheckpointResponse], Awaitable[None]]
 
 
 class Copied(Protocol):
@@ -76,14 +76,14 @@ class CheckpointService:
         if self._busy:
             raise Overloaded("a backup is made from this node already: ask another one", 60)
         self._busy = True
-        making: asyncio.Future[CopyReply.Made] | None = None
+        making: asyncio.Future[CheckpointManifest] | None = None
         try:
             await self._driver.group.read_barrier()
             making = asyncio.ensure_future(self._make())
             made = await asyncio.shield(making)
-            await _soon(send(CopyReply(made=made)))
+            await _soon(send(CheckpointResponse(manifest=made)))
             asked = await _soon(read())
-            wanted = list(asked.wanted) if isinstance(asked, CopyRequest) else []
+            wanted = list(asked.file_indexes) if isinstance(asked, CheckpointRequest) else []
             if any(number >= len(made.files) for number in wanted):
                 raise BadRequest("wanted", f"names a file that is not among the {len(made.files)} that there are")
             for number in wanted:
@@ -92,7 +92,7 @@ class CheckpointService:
             self._ending = asyncio.ensure_future(self._end(making))
             await asyncio.shield(self._ending)
 
-    async def _end(self, making: "asyncio.Future[CopyReply.Made] | None") -> None:
+    async def _end(self, making: "asyncio.Future[CheckpointManifest] | None") -> None:
         """Whoever asked may have gone: what the disk's thread was told to do, it does all the same."""
         if making is not None:
             await asyncio.wait({making})
@@ -101,7 +101,7 @@ class CheckpointService:
         await asyncio.to_thread(shutil.rmtree, self._place, ignore_errors=True)
         self._busy = False
 
-    async def _make(self) -> CopyReply.Made:
+    async def _make(self) -> CheckpointManifest:
         # Most of what is in memory is written out while appends go on: they wait only for what comes meanwhile.
         await self._quietly(self._kv.flush)
         for _ in range(LOOKS):
@@ -109,10 +109,10 @@ class CheckpointService:
                 break
             await asyncio.sleep(LOOK_S)
         applied = await self._quietly(self._copy)
-        return CopyReply.Made(
+        return CheckpointManifest(
             cluster=self._stored.cluster,
             node=self._stored.node,
-            incarnation=self._stored.incarnation,
+            instance_id=self._stored.incarnation,
             term=applied.term,
             index=applied.index,
             version=__version__,
@@ -144,7 +144,7 @@ class CheckpointService:
     async def _send(self, path: Path, send: Send) -> None:
         with path.open("rb") as file:
             while piece := await asyncio.to_thread(file.read, PIECE_BYTES):
-                await _soon(send(CopyReply(piece=piece)))
+                await _soon(send(CheckpointResponse(chunk=piece)))
 
 
 async def _soon(done: Awaitable[object]) -> object:
@@ -155,10 +155,10 @@ async def _soon(done: Awaitable[object]) -> object:
         raise Unavailable(f"nothing was taken for {SILENCE_S:g} s") from None
 
 
-def _files(place: Path) -> Iterator[CopiedFile]:
+def _files(place: Path) -> Iterator[CheckpointFile]:
     for path in sorted(path for path in place.rglob("*") if path.is_file()):
         mark = _mark(path) if path.suffix == ".sst" else ""
-        yield CopiedFile(path=str(path.relative_to(place)), size=path.stat().st_size, mark=mark)
+        yield CheckpointFile(path=str(path.relative_to(place)), size=path.stat().st_size, content_id=mark)
 
 
 def _mark(path: Path) -> str:

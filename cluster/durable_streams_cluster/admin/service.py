@@ -13,8 +13,8 @@ from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.telemetry.diagnostics import gathered, process, tasks
 from durable_streams_cluster.transport.rpc_codec import members_from_wire, wish_from_wire
-from durable_streams_proto.v1.admin_pb2 import StatusReply, UsageReply, UsageRequest
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest
+from durable_streams_proto.v1.admin_pb2 import StatusResponse, UsageRequest, UsageResponse
+from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,21 +49,21 @@ class AdminService:
         self._standalone_reason = standalone_reason
         self._diagnostics = diagnostics
 
-    async def status(self, *, members_only: bool) -> StatusReply:
+    async def status(self, *, members_only: bool) -> StatusResponse:
         """Return the members and, unless ``members_only``, the status of each."""
         return await self._joined.status.gather(members_only=members_only)
 
-    async def change(self, request: ChangeRequest) -> ChangeReply:
+    async def change(self, request: MemberChangeRequest) -> MemberChangeResponse:
         """Execute a membership change."""
         if self._peers is None:
             return _refused(self._standalone_reason)
         if self._backend.value is None:
-            return ChangeReply(result=ChangeReply.NO_LEADER, text=self._not_joined_text)
-        if request.WhichOneof("wish") == "join" and not request.join.incarnation:
+            return MemberChangeResponse(result=MemberChangeResponse.NO_LEADER, message=self._not_joined_text)
+        if request.WhichOneof("change") == "join" and not request.join.instance_id:
             return await self._add_member(self._peers, request)
         return await self._peers.change(wish_from_wire(request), request.cluster, handed_on=False)
 
-    def usage(self, request: UsageRequest) -> UsageReply:
+    def usage(self, request: UsageRequest) -> UsageResponse:
         """Return the storage used by each stream owner."""
         return self._joined.status.usage(request.after)
 
@@ -88,7 +88,7 @@ class AdminService:
     def _not_joined_text(self) -> str:
         return f"this node is of no cluster yet: {self._peers.waits_for if self._peers is not None else 'it starts'}"
 
-    async def _add_member(self, peers: PeerEndpoint, request: ChangeRequest) -> ChangeReply:
+    async def _add_member(self, peers: PeerEndpoint, request: MemberChangeRequest) -> MemberChangeResponse:
         """Add a waiting node on an operator's request: fetch its instance ID, add it, and notify it."""
         node, address, own = request.join.node, request.join.address, peers.bootstrap_info
         try:
@@ -97,14 +97,16 @@ class AdminService:
             return _refused(f"{node} cannot be reached: {error}. Next step: start it there, empty, with --join")
         if (objection := _objection(node, said, own.cluster)) is not None:
             return _refused(f"at {address} {objection}")
-        request.join.incarnation = said.incarnation
+        request.join.instance_id = said.incarnation
         reply = await peers.change(wish_from_wire(request), request.cluster, handed_on=False)
-        if reply.result == ChangeReply.DONE:
+        if reply.result == MemberChangeResponse.DONE:
             told = replace(own, members=members_from_wire(reply.members))
             try:
                 await peers.rpc.introduce(address, told)
             except ConnectionError as error:
-                reply.text = f"{node} is a member and does not know it yet: {error}. Next step: ask for the same again"
+                reply.message = (
+                    f"{node} is a member and does not know it yet: {error}. Next step: ask for the same again"
+                )
         return reply
 
 
@@ -119,5 +121,5 @@ def _objection(node: str, said: Said, cluster: str) -> str | None:
     return None
 
 
-def _refused(text: str) -> ChangeReply:
-    return ChangeReply(result=ChangeReply.REFUSED, text=text)
+def _refused(text: str) -> MemberChangeResponse:
+    return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message=text)

@@ -11,8 +11,8 @@ from durable_streams_cluster.raft import Member, Role
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.transport.interface import PeerRpc
 from durable_streams_cluster.transport.rpc_codec import members_to_wire
-from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusReply, UsageReply
-from durable_streams_proto.v1.peer_pb2 import Follower, ReportReply
+from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusResponse, UsageResponse
+from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse
 
 CATCH_UP_S = 1.0
 """How long a leader is waited for, so that the members are those of now; without one, they are those known here."""
@@ -20,11 +20,11 @@ CATCH_UP_S = 1.0
 OWNERS = 1000
 """Of one answer: see admin.proto."""
 
-_ROLES: Mapping[Role, "ReportReply.Role.ValueType"] = {
-    Role.FOLLOWER: ReportReply.FOLLOWER,
-    Role.PRE_CANDIDATE: ReportReply.CANDIDATE,
-    Role.CANDIDATE: ReportReply.CANDIDATE,
-    Role.LEADER: ReportReply.LEADER,
+_ROLES: Mapping[Role, "NodeStatusResponse.Role.ValueType"] = {
+    Role.FOLLOWER: NodeStatusResponse.FOLLOWER,
+    Role.PRE_CANDIDATE: NodeStatusResponse.CANDIDATE,
+    Role.CANDIDATE: NodeStatusResponse.CANDIDATE,
+    Role.LEADER: NodeStatusResponse.LEADER,
 }
 
 
@@ -50,12 +50,12 @@ class StatusReporter:
         self._gathering = asyncio.Lock()
         """One after the other: each opens a connection to every member."""
 
-    def own(self) -> ReportReply:
+    def own(self) -> NodeStatusResponse:
         """How this node is; at once."""
         status, readiness = self._driver.status(), self._readiness()
-        return ReportReply(
+        return NodeStatusResponse(
             node=self._stored.node,
-            incarnation=self._stored.incarnation,
+            instance_id=self._stored.incarnation,
             version=__version__,
             role=_ROLES[status.role],
             term=status.term,
@@ -64,19 +64,19 @@ class StatusReporter:
             last_index=status.last_index,
             committed_index=status.committed_index,
             applied_index=status.applied_index,
-            disk_free=status.disk.free_bytes,
-            disk_size=status.disk.size_bytes,
+            disk_free_bytes=status.disk.free_bytes,
+            disk_size_bytes=status.disk.size_bytes,
             not_ready=readiness.not_ready,
             draining=readiness.draining,
-            followers=[Follower(node=node, match=each.match) for node, each in status.followers.items()]
+            followers=[FollowerProgress(node=node, match_index=each.match) for node, each in status.followers.items()]
             if status.role is Role.LEADER
             else [],
         )
 
-    async def gather(self, *, members_only: bool) -> StatusReply:
+    async def gather(self, *, members_only: bool) -> StatusResponse:
         """Who belongs to the cluster and, unless ``members_only``, how each of them is; in bounded time."""
         async with self._gathering:
-            reply = StatusReply(cluster=self._stored.cluster, current=await self._catch_up())
+            reply = StatusResponse(cluster=self._stored.cluster, leader_confirmed=await self._catch_up())
             members = self._driver.status().membership.members
             if members_only:
                 reply.members.extend(MemberStatus(member=each) for each in members_to_wire(members))
@@ -86,14 +86,14 @@ class StatusReporter:
         reply.term = max(report.term for report in reports)
         newest = [report for report in reports if report.term == reply.term]
         reply.leader = next((report.leader for report in newest if report.leader), "")
-        _compare(reply.members, next((report for report in newest if report.role == ReportReply.LEADER), None))
+        _compare(reply.members, next((report for report in newest if report.role == NodeStatusResponse.LEADER), None))
         return reply
 
-    def usage(self, after: str) -> UsageReply:
+    def usage(self, after: str) -> UsageResponse:
         """What owners of streams keep, as is known here, beginning behind ``after``."""
         found = self._driver.group.view.accounts(after, OWNERS)
         owners = [OwnerUsage(owner=name, streams=each.streams, stored_bytes=each.stored) for name, each in found]
-        return UsageReply(owners=owners)
+        return UsageResponse(owners=owners)
 
     async def _catch_up(self) -> bool:
         try:
@@ -114,18 +114,18 @@ class StatusReporter:
             row.report.CopyFrom(report)
         return row
 
-    async def _ask(self, member: Member) -> ReportReply:
+    async def _ask(self, member: Member) -> NodeStatusResponse:
         if member.node == self._stored.node or self._rpc is None:
             return self.own()
         report = await self._rpc.report(member.address, self._stored.cluster)
-        if report.node != member.node or member.incarnation not in (0, report.incarnation):
-            raise ConnectionError(f"{member.address}: {report.node} answers, with data directory {report.incarnation}")
+        if report.node != member.node or member.incarnation not in (0, report.instance_id):
+            raise ConnectionError(f"{member.address}: {report.node} answers, with data directory {report.instance_id}")
         return report
 
 
-def _compare(rows: Iterable[MemberStatus], leading: ReportReply | None) -> None:
+def _compare(rows: Iterable[MemberStatus], leading: NodeStatusResponse | None) -> None:
     """Say how far each is behind the leader."""
-    matches = {each.node: each.match for each in leading.followers} if leading is not None else {}
+    matches = {each.node: each.match_index for each in leading.followers} if leading is not None else {}
     for row in rows:
         if leading is not None and row.member.node == leading.node:
             row.lag = 0

@@ -11,15 +11,15 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Forbidden, Overloaded, Unauthenticated, Unavailable
 from durable_streams_cluster.grpc_api.auth import CallerFactory
 from durable_streams_proto.v1.admin_pb2 import (
-    DiagnoseReply,
     DiagnoseRequest,
-    StatusReply,
+    DiagnoseResponse,
     StatusRequest,
-    UsageReply,
+    StatusResponse,
     UsageRequest,
+    UsageResponse,
 )
 from durable_streams_proto.v1.admin_pb2_grpc import AdminServicer, add_AdminServicer_to_server
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest
+from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 
 _Context = ServicerContext[Any, Any]
 
@@ -27,15 +27,15 @@ _Context = ServicerContext[Any, Any]
 class Operations(Protocol):
     """The operations of the Admin API, implemented by ``AdminService``."""
 
-    async def status(self, *, members_only: bool) -> StatusReply:
+    async def status(self, *, members_only: bool) -> StatusResponse:
         """Return the members' status in bounded time. Raises Unavailable before the node has joined a cluster."""
         ...
 
-    async def change(self, request: ChangeRequest) -> ChangeReply:
+    async def change(self, request: MemberChangeRequest) -> MemberChangeResponse:
         """Change the membership in bounded time. Raises ValueError if the request is invalid."""
         ...
 
-    def usage(self, request: UsageRequest) -> UsageReply:
+    def usage(self, request: UsageRequest) -> UsageResponse:
         """Return the storage used by each owner. Raises Unavailable before the node has joined a cluster."""
         ...
 
@@ -71,32 +71,32 @@ class _Service(AdminServicer):
         except Unavailable as error:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
 
-    async def Status(self, request: StatusRequest, context: _Context) -> StatusReply:  # noqa: N802
+    async def Status(self, request: StatusRequest, context: _Context) -> StatusResponse:  # noqa: N802
         await self._check(context)
         try:
             return await self._operations.status(members_only=request.members_only)
         except Unavailable as error:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
 
-    async def Change(self, request: ChangeRequest, context: _Context) -> ChangeReply:  # noqa: N802
+    async def ChangeMembership(self, request: MemberChangeRequest, context: _Context) -> MemberChangeResponse:  # noqa: N802
         await self._check(context)
         try:
             return await self._operations.change(request)
         except ValueError as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
 
-    async def Diagnose(self, request: DiagnoseRequest, context: _Context) -> DiagnoseReply:  # noqa: N802
+    async def Diagnose(self, request: DiagnoseRequest, context: _Context) -> DiagnoseResponse:  # noqa: N802
         await self._check(context)
-        return DiagnoseReply(parts=await self._operations.diagnose())
+        return DiagnoseResponse(files=await self._operations.diagnose())
 
-    async def Usage(self, request: UsageRequest, context: _Context) -> UsageReply:  # noqa: N802
+    async def Usage(self, request: UsageRequest, context: _Context) -> UsageResponse:  # noqa: N802
         await self._check(context)
         try:
             return self._operations.usage(request)
         except Unavailable as error:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
 
-    async def Copy(self, request_iterator: object, context: _Context) -> None:  # type: ignore[override]  # noqa: N802
+    async def Checkpoint(self, request_iterator: object, context: _Context) -> None:  # type: ignore[override]  # noqa: N802
         await self._check(context)
         try:
             await self._operations.copy(context.read, context.write)

@@ -1,4 +1,4 @@
-"""The ``Share`` RPC, which connects a gateway to the node's broadcaster."""
+"""The ``Broadcast`` RPC, which connects a gateway to the node's broadcaster."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -11,17 +11,19 @@ MOST_WAITING = 64
 
 
 class ShareCall:
-    """The state of one ``Share`` call."""
+    """The state of one ``Broadcast`` call."""
 
     def __init__(self, broadcaster: Broadcaster) -> None:
         self._broadcaster = broadcaster
-        self._waiting: asyncio.Queue[pb.Said | None] = asyncio.Queue()
+        self._waiting: asyncio.Queue[pb.BroadcastBatch | None] = asyncio.Queue()
 
     def end(self) -> None:
         """It is over; the gateway calls another node."""
         self._waiting.put_nowait(None)
 
-    async def run(self, read: Callable[[], Awaitable[object]], write: Callable[[pb.Said], Awaitable[None]]) -> None:
+    async def run(
+        self, read: Callable[[], Awaitable[object]], write: Callable[[pb.BroadcastBatch], Awaitable[None]]
+    ) -> None:
         """Until either side ends it."""
         self._broadcaster.subscribe(self, Batcher(self._hand_on).add)
         listening = asyncio.ensure_future(self._listen(read))
@@ -34,13 +36,15 @@ class ShareCall:
 
     async def _listen(self, read: Callable[[], Awaitable[object]]) -> None:
         try:
-            while isinstance(said := await read(), pb.Said):
-                for each in said.words:
-                    self._broadcaster.publish(self, each.where, each.words)
+            while isinstance(said := await read(), pb.BroadcastBatch):
+                for each in said.messages:
+                    self._broadcaster.publish(self, each.topic, each.payload)
         finally:
             self.end()
 
     def _hand_on(self, said: list[tuple[str, bytes]]) -> None:
         while self._waiting.qsize() >= MOST_WAITING:
             self._waiting.get_nowait()
-        self._waiting.put_nowait(pb.Said(words=[pb.Words(where=where, words=words) for where, words in said]))
+        self._waiting.put_nowait(
+            pb.BroadcastBatch(messages=[pb.BroadcastMessage(topic=where, payload=words) for where, words in said])
+        )

@@ -120,18 +120,18 @@ def _offset(text: str, field: str) -> Offset:
 
 # ------------------------------------------------------------------------------------------------------------- replies
 
-Reply = pb.AppendReply | pb.CreateReply | pb.DeleteReply | pb.Error
+Reply = pb.AppendResponse | pb.CreateResponse | pb.DeleteResponse | pb.Error
 
 
 def reply_of(outcome: Outcome) -> Reply:
     """What came of a write."""
     match outcome:
         case Appended(at, closed, epoch, seq, duplicate):
-            return pb.AppendReply(
+            return pb.AppendResponse(
                 next_offset=str(at), closed=closed, duplicate=duplicate, producer_epoch=epoch, producer_seq=seq
             )
         case Created(existed, content_type, at, closed, ttl_s, expires_at_ms):
-            return pb.CreateReply(
+            return pb.CreateResponse(
                 existed=existed,
                 content_type=content_type,
                 next_offset=str(at),
@@ -140,16 +140,16 @@ def reply_of(outcome: Outcome) -> Reply:
                 expires_at_ms=expires_at_ms,
             )
         case Deleted(soft):
-            return pb.DeleteReply(soft=soft)
+            return pb.DeleteResponse(soft=soft)
         case Renewed():
             raise AssertionError("no request touches a stream and nothing else")
         case _:
             return rejected(outcome)
 
 
-def head_of(found: Described) -> pb.HeadReply:
+def head_of(found: Described) -> pb.HeadResponse:
     """PROTOCOL 5.5."""
-    return pb.HeadReply(
+    return pb.HeadResponse(
         content_type=found.content_type,
         first_offset=str(found.first_offset),
         next_offset=str(found.next_offset),
@@ -159,7 +159,7 @@ def head_of(found: Described) -> pb.HeadReply:
     )
 
 
-def list_of(found: list[Described], limit: int) -> pb.ListReply:
+def list_of(found: list[Described], limit: int) -> pb.ListResponse:
     """Streams in the order of their paths."""
     rows = [
         pb.ListedStream(
@@ -173,7 +173,7 @@ def list_of(found: list[Described], limit: int) -> pb.ListReply:
         )
         for each in found
     ]
-    return pb.ListReply(streams=rows, next=found[-1].path if len(found) == limit else "")
+    return pb.ListResponse(streams=rows, next=found[-1].path if len(found) == limit else "")
 
 
 def page_of(page: Page) -> pb.Page:
@@ -185,12 +185,12 @@ def page_of(page: Page) -> pb.Page:
         up_to_date=page.up_to_date,
         closed=page.closed,
         content_type=page.content_type,
-        stream=page.stream,
-        behind_bytes=page.behind,
+        stream_id=page.stream,
+        lag_bytes=page.behind,
         ttl_s=page.ttl_s,
         expires_at_ms=page.expires_at_ms,
         after_cr=page.after_cr,
-        eras=map(str, page.eras),
+        generation_starts=map(str, page.eras),
         compacted_bytes=page.compacted,
-        ends=() if page.is_whole else page.ends,
+        end_positions=() if page.is_whole else page.ends,
     )

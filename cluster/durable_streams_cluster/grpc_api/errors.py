@@ -137,7 +137,7 @@ def rejected(outcome: Rejected) -> Error:
             return Error(code=Error.STREAM_FULL, message=message, max_bytes=max_bytes)
         case TooManyProducers(most):
             message = f"{most} producers have written to this stream, the most it remembers: use one of their ids"
-            return Error(code=Error.TOO_MANY_PRODUCERS, message=message, most=most)
+            return Error(code=Error.TOO_MANY_PRODUCERS, message=message, max_producers=most)
         case ProducerFenced(epoch):
             message = f"epoch {epoch} of this producer was seen"
             return Error(code=Error.PRODUCER_FENCED, message=message, epoch=epoch)

@@ -53,7 +53,7 @@ class StreamsHandlers:
 
     Args:
         backend: Resolved when the node joins a cluster. Until then, handlers that need it raise ``Unavailable``.
-        broadcaster: Carries the messages of the ``Share`` RPC.
+        broadcaster: Carries the messages of the ``Broadcast`` RPC.
         budget: The response budget, shared with the HTTP frontend.
         limits: Request limits.
         metrics: Receives append and reader counts.
@@ -115,7 +115,7 @@ class StreamsHandlers:
             raise Failed(reply)
         return reply
 
-    async def head(self, caller: Caller, request: pb.HeadRequest) -> pb.HeadReply:
+    async def head(self, caller: Caller, request: pb.HeadRequest) -> pb.HeadResponse:
         """See streams.proto."""
         path = self._path(request.path)
         (await caller.asks()).check("read", path)
@@ -125,7 +125,10 @@ class StreamsHandlers:
         return codec.head_of(found)
 
     async def share(
-        self, caller: Caller, read: Callable[[], Awaitable[object]], write: Callable[[pb.Said], Awaitable[None]]
+        self,
+        caller: Caller,
+        read: Callable[[], Awaitable[object]],
+        write: Callable[[pb.BroadcastBatch], Awaitable[None]],
     ) -> None:
         """See streams.proto."""
         (await caller.who()).check_gateway()
@@ -136,7 +139,7 @@ class StreamsHandlers:
         finally:
             del self._sharing[sharing]
 
-    async def list_streams(self, caller: Caller, request: pb.ListRequest) -> pb.ListReply:
+    async def list_streams(self, caller: Caller, request: pb.ListRequest) -> pb.ListResponse:
         """See streams.proto."""
         (await caller.asks()).check_list(request.prefix)
         limit = codec.limit_of(request)
@@ -167,7 +170,7 @@ class StreamsHandlers:
         if ended is not None:
             raise Failed(ended)
 
-    async def nodes(self, caller: Caller, send: Callable[[pb.NodesReply], Awaitable[None]]) -> None:
+    async def nodes(self, caller: Caller, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
         """See streams.proto."""
         await caller.asks()
         await self._joined.topology.follow(send)
@@ -176,7 +179,7 @@ class StreamsHandlers:
         self,
         caller: Caller,
         read: Callable[[], Awaitable[object]],
-        send: Callable[[pb.WriteReplies], Awaitable[None]],
+        send: Callable[[pb.WriteResponseBatch], Awaitable[None]],
     ) -> None:
         """See streams.proto; ``read`` gives something else than requests when there are no more."""
         who = await caller.who()

@@ -33,19 +33,19 @@ class _Service(StreamsServicer):
         self._handlers = handlers
         self._runner = runner
 
-    async def Create(self, request: pb.CreateRequest, context: Context) -> pb.CreateReply:  # noqa: N802
-        return cast("pb.CreateReply", await self._operate("Create", request, context))
+    async def Create(self, request: pb.CreateRequest, context: Context) -> pb.CreateResponse:  # noqa: N802
+        return cast("pb.CreateResponse", await self._operate("Create", request, context))
 
-    async def Append(self, request: pb.AppendRequest, context: Context) -> pb.AppendReply:  # noqa: N802
-        return cast("pb.AppendReply", await self._operate("Append", request, context))
+    async def Append(self, request: pb.AppendRequest, context: Context) -> pb.AppendResponse:  # noqa: N802
+        return cast("pb.AppendResponse", await self._operate("Append", request, context))
 
-    async def Delete(self, request: pb.DeleteRequest, context: Context) -> pb.DeleteReply:  # noqa: N802
-        return cast("pb.DeleteReply", await self._operate("Delete", request, context))
+    async def Delete(self, request: pb.DeleteRequest, context: Context) -> pb.DeleteResponse:  # noqa: N802
+        return cast("pb.DeleteResponse", await self._operate("Delete", request, context))
 
-    async def Head(self, request: pb.HeadRequest, context: Context) -> pb.HeadReply:  # noqa: N802
+    async def Head(self, request: pb.HeadRequest, context: Context) -> pb.HeadResponse:  # noqa: N802
         return await self._runner.run("Head", context, lambda caller: self._handlers.head(caller, request))
 
-    async def List(self, request: pb.ListRequest, context: Context) -> pb.ListReply:  # noqa: N802
+    async def List(self, request: pb.ListRequest, context: Context) -> pb.ListResponse:  # noqa: N802
         return await self._runner.run("List", context, lambda caller: self._handlers.list_streams(caller, request))
 
     async def Read(self, request: pb.ReadRequest, context: Context) -> pb.Page:  # noqa: N802
@@ -54,12 +54,12 @@ class _Service(StreamsServicer):
     async def Follow(self, request: pb.FollowRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         await self._runner.run("Follow", context, lambda caller: self._handlers.follow(caller, request, context.write))
 
-    async def Nodes(self, request: pb.NodesRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
-        await self._runner.run("Nodes", context, lambda caller: self._handlers.nodes(caller, context.write))
+    async def WatchTopology(self, request: pb.TopologyRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
+        await self._runner.run("WatchTopology", context, lambda caller: self._handlers.nodes(caller, context.write))
 
-    async def Share(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
+    async def Broadcast(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         await self._runner.run(
-            "Share", context, lambda caller: self._handlers.share(caller, context.read, context.write)
+            "Broadcast", context, lambda caller: self._handlers.share(caller, context.read, context.write)
         )
 
     async def Write(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802

@@ -46,13 +46,13 @@ class WriteCall:
     """The state of one ``Write`` call."""
 
     def __init__(
-        self, handler: CommandHandler, caller: Caller, send: Callable[[pb.WriteReplies], Awaitable[None]]
+        self, handler: CommandHandler, caller: Caller, send: Callable[[pb.WriteResponseBatch], Awaitable[None]]
     ) -> None:
         """``send`` returns when there is room for the next."""
         self._handler = handler
         self._caller = caller
         self._send = send
-        self._replies: list[pb.WriteReply] = []
+        self._replies: list[pb.WriteResponse] = []
         self._open = 0
         """Requests that were begun, and have no outcome yet."""
         self._begins = False
@@ -98,7 +98,7 @@ class WriteCall:
                 batch = reading.result()  # It raises CancelledError: the client is gone.
             finally:
                 reading.cancel()
-            if not isinstance(batch, pb.WriteRequests):
+            if not isinstance(batch, pb.WriteRequestBatch):
                 self._is_read = True
                 self._moved.set()
                 return
@@ -125,18 +125,18 @@ class WriteCall:
             command = await self._handler.command(self._caller, _operation(request))
             answer = self._handler.begin(command, request.traceparent)
         except BadRequest as error:
-            self._reply(request.number, broken(error))
+            self._reply(request.request_id, broken(error))
         except Unauthenticated as error:
             # A client that has another token by now shows it on its next call; this one is what it began with.
             ends = self._told_end is not None
-            self._reply(request.number, refused(Unavailable(f"{error}: begin another call") if ends else error))
+            self._reply(request.request_id, refused(Unavailable(f"{error}: begin another call") if ends else error))
         except ClusterError as error:
-            self._reply(request.number, refused(error))
+            self._reply(request.request_id, refused(error))
         except Failed as failed:
-            self._reply(request.number, failed.error)
+            self._reply(request.request_id, failed.error)
         else:
             self._open += 1
-            answer.then(partial(self._told, request.number))
+            answer.then(partial(self._told, request.request_id))
 
     def _told(self, number: int, told: Told) -> None:
         self._open -= 1
@@ -152,14 +152,14 @@ class WriteCall:
 
     def _reply(self, number: int, reply: Reply) -> None:
         match reply:
-            case pb.AppendReply():
-                made = pb.WriteReply(number=number, append=reply)
-            case pb.CreateReply():
-                made = pb.WriteReply(number=number, create=reply)
-            case pb.DeleteReply():
-                made = pb.WriteReply(number=number, delete=reply)
+            case pb.AppendResponse():
+                made = pb.WriteResponse(request_id=number, append=reply)
+            case pb.CreateResponse():
+                made = pb.WriteResponse(request_id=number, create=reply)
+            case pb.DeleteResponse():
+                made = pb.WriteResponse(request_id=number, delete=reply)
             case pb.Error():
-                made = pb.WriteReply(number=number, error=reply)
+                made = pb.WriteResponse(request_id=number, error=reply)
         self._replies.append(made)
         self._moved.set()
 
@@ -173,11 +173,11 @@ class WriteCall:
             self._moved.clear()
             while self._replies:  # What comes while these leave leaves together.
                 replies, self._replies = self._replies[:MAX_REPLIES], self._replies[MAX_REPLIES:]
-                await self._send(pb.WriteReplies(replies=replies))
+                await self._send(pb.WriteResponseBatch(responses=replies))
             self._room.set()
             if self._told_end is False:
                 self._told_end = True
-                await self._send(pb.WriteReplies(ends=True))
+                await self._send(pb.WriteResponseBatch(draining=True))
 
 
 def _operation(request: pb.WriteRequest) -> Asked:

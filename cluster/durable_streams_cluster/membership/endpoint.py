@@ -14,7 +14,7 @@ from durable_streams_cluster.transport.handshake import Identity, Refused
 from durable_streams_cluster.transport.interface import Links, PeerRpc
 from durable_streams_cluster.transport.peers import Handlers
 from durable_streams_cluster.transport.rpc_codec import Asked
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ReportReply
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 
 
 class PeerEndpoint:
@@ -88,18 +88,18 @@ class PeerEndpoint:
         """Receive another node's bootstrap information and return this node's."""
         return self._joiner.introduced(said)
 
-    def report(self, cluster: str) -> ReportReply:
+    def report(self, cluster: str) -> NodeStatusResponse:
         """Return this node's status. Raises Unavailable unless it is a member of ``cluster``."""
         if self._manager.value is None:
             raise Unavailable(f"this node is of no cluster yet: {self.waits_for}")
         return self._manager.value.report(cluster)
 
-    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> ChangeReply:
+    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> MemberChangeResponse:
         """Execute a membership change, or forward it to the leader."""
         if self._manager.value is None:
             # Omit ``waits_for``: it quotes the last reply, so two waiting nodes would quote each other without end.
             text = "this node is of no cluster yet; its /readyz says what it waits for"
-            return ChangeReply(result=ChangeReply.NO_LEADER, text=text)
+            return MemberChangeResponse(result=MemberChangeResponse.NO_LEADER, message=text)
         return await self._manager.value.change(wish, cluster, forwarded=handed_on)
 
     def _check_peer(self, peer: Identity) -> Refused | None:

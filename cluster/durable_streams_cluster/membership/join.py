@@ -23,7 +23,7 @@ from durable_streams_cluster.replica.conf_change import Join
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.transport.interface import PeerRpc
 from durable_streams_cluster.transport.rpc_codec import members_from_wire
-from durable_streams_proto.v1.peer_pb2 import ChangeReply
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 
 log = logging.getLogger(__name__)
 
@@ -182,8 +182,8 @@ class ClusterJoiner:
             except (ConnectionError, ValueError) as error:
                 self._note_obstacle(f"cannot join by {error}")
                 continue
-            if reply.result != ChangeReply.DONE:
-                self._note_obstacle(f"cannot join by {address}: {reply.text}")
+            if reply.result != MemberChangeResponse.DONE:
+                self._note_obstacle(f"cannot join by {address}: {reply.message}")
                 continue
             await self._joined(reply.cluster, members)
             return True

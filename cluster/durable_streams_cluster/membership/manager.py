@@ -19,7 +19,7 @@ from durable_streams_cluster.transport.handshake import Identity, Reason, Refuse
 from durable_streams_cluster.transport.interface import Links, PeerRpc
 from durable_streams_cluster.transport.listener import OnPayload
 from durable_streams_cluster.transport.rpc_codec import Asked, Transfer, members_to_wire
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ReportReply
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class MembershipManager:
         persist: Persist,
         client_address: str,
         on_payload: OnPayload,
-        local_status: Callable[[], ReportReply],
+        local_status: Callable[[], NodeStatusResponse],
     ) -> None:
         self._joined = joined
         self._stored = joined.stored
@@ -228,18 +228,18 @@ class MembershipManager:
 
     # ----------------------------------------------------------------------------------------------------- requests
 
-    def report(self, cluster: str) -> ReportReply:
+    def report(self, cluster: str) -> NodeStatusResponse:
         """Return this node's status. Raises Unavailable if it belongs to another cluster."""
         if cluster != self._stored.cluster:
             raise Unavailable(f"this is a node of cluster {self._stored.cluster}")
         return self._local_status()
 
-    async def change(self, request: Asked, cluster: str, *, forwarded: bool) -> ChangeReply:
+    async def change(self, request: Asked, cluster: str, *, forwarded: bool) -> MemberChangeResponse:
         """Execute a membership change on the leader, or forward it there unless it has already been forwarded."""
         own = self._stored.cluster
         if cluster not in ("", own):
             text = f"this is cluster {own}, and not {cluster}. A node of that one joins on an empty --data-dir"
-            return ChangeReply(result=ChangeReply.REFUSED, text=text)
+            return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message=text)
         if self._driver.status().is_leader and request == Remove(self._stored.node):
             # Peers disconnect a removed node, so a leader that removes itself would never learn of the commit.
             await self._driver.transfer_leadership()
@@ -249,44 +249,46 @@ class MembershipManager:
         leader = status.membership.member(status.leader) if status.leader is not None else None
         if leader is None or forwarded:
             text = status.removal_notice or "no leader is known here: ask again in a moment"
-            return self._reply(ChangeReply.NO_LEADER, text)
+            return self._reply(MemberChangeResponse.NO_LEADER, text)
         try:
             return await self._rpc.change(leader.address, request, own, handed_on=True)
         except ConnectionError as error:
-            return self._reply(ChangeReply.UNKNOWN, f"{leader.node} leads, and does not answer: {error}")
+            return self._reply(MemberChangeResponse.UNKNOWN, f"{leader.node} leads, and does not answer: {error}")
 
-    async def _transfer(self, to: Transfer) -> ChangeReply:
+    async def _transfer(self, to: Transfer) -> MemberChangeResponse:
         if to == str(self._stored.node):
-            return self._reply(ChangeReply.DONE, f"{to} leads already")
+            return self._reply(MemberChangeResponse.DONE, f"{to} leads already")
         if await self._driver.transfer_leadership(NodeId(to) if to else None):
-            return self._reply(ChangeReply.DONE, "")
+            return self._reply(MemberChangeResponse.DONE, "")
         failure = f"{to} does not take over" if to else "nobody takes over"
         advice = "it has to be a voter that answers and has caught up. Next step: see how far each is behind"
-        return self._reply(ChangeReply.REFUSED, f"{failure}: {advice}")
+        return self._reply(MemberChangeResponse.REJECTED, f"{failure}: {advice}")
 
-    async def _propose(self, change: Wish) -> ChangeReply:
+    async def _propose(self, change: Wish) -> MemberChangeResponse:
         outcome: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         try:
             self._driver.change_membership(change, outcome.set_result)
             async with asyncio.timeout(CHANGE_TIMEOUT_S):
                 result = await asyncio.shield(outcome)
         except TimeoutError:
-            return self._reply(ChangeReply.UNKNOWN, "it takes long, and may yet happen")
+            return self._reply(MemberChangeResponse.UNKNOWN, "it takes long, and may yet happen")
         if isinstance(result, Membership):
             log.info("membership changed: %s", change)
-            return self._reply(ChangeReply.DONE, "", result)
+            return self._reply(MemberChangeResponse.DONE, "", result)
         if result is None:
-            return self._reply(ChangeReply.UNKNOWN, "the leader lost its lead: it may yet happen")
+            return self._reply(MemberChangeResponse.UNKNOWN, "the leader lost its lead: it may yet happen")
         if result is Objection.NOT_LEADER:
-            return self._reply(ChangeReply.NO_LEADER, result.value)
+            return self._reply(MemberChangeResponse.NO_LEADER, result.value)
         step = NEXT_STEPS.get(result)
-        return self._reply(ChangeReply.REFUSED, f"{result.value}. Next step: {step}" if step else result.value)
+        return self._reply(
+            MemberChangeResponse.REJECTED, f"{result.value}. Next step: {step}" if step else result.value
+        )
 
     def _reply(
-        self, result: "ChangeReply.Result.ValueType", text: str, membership: Membership | None = None
-    ) -> ChangeReply:
+        self, result: "MemberChangeResponse.Result.ValueType", text: str, membership: Membership | None = None
+    ) -> MemberChangeResponse:
         members = members_to_wire((membership or self._membership).members)
-        return ChangeReply(result=result, text=text, cluster=self._stored.cluster, members=members)
+        return MemberChangeResponse(result=result, message=text, cluster=self._stored.cluster, members=members)
 
 
 def _addresses(membership: Membership) -> dict[NodeId, str]:

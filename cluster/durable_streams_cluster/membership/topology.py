@@ -17,7 +17,7 @@ NEWS = (BecameLeader, LeaderChanged, MembershipChanged, SteppedDown)
 
 
 class TopologyPublisher:
-    """Source of the ``Nodes`` RPC: this node's view of the cluster, sent again whenever it changes.
+    """Source of the ``WatchTopology`` RPC: this node's view of the cluster, sent again whenever it changes.
 
     Args:
         stored: This node's identity.
@@ -42,18 +42,18 @@ class TopologyPublisher:
         self._ended = False
         driver.subscribe(self._watch)
 
-    def now(self) -> pb.NodesReply:
+    def now(self) -> pb.TopologyResponse:
         """See streams.proto."""
         status = self._driver.status()
         known = {**self._peer_client_addresses(), self._stored.node: self._client_address}
         nodes = [pb.Node(name=node, target=known[node]) for node in status.membership.nodes if node in known]
-        return pb.NodesReply(
+        return pb.TopologyResponse(
             cluster=self._stored.cluster, node=self._stored.node, nodes=nodes, leader=status.leader or ""
         )
 
-    async def follow(self, send: Callable[[pb.NodesReply], Awaitable[None]]) -> None:
+    async def follow(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
         """Tell it, and again whenever it changes. Raises ShuttingDown: this node goes away."""
-        told: pb.NodesReply | None = None
+        told: pb.TopologyResponse | None = None
         while not self._ended:
             found = self.now()
             if found != told:

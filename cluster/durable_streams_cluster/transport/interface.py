@@ -9,7 +9,7 @@ from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.transport.handshake import Identity
 from durable_streams_cluster.transport.rpc_codec import Asked
 from durable_streams_cluster.transport.send_queue import Kind
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ReportReply
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 
 
 class Transport(Protocol):
@@ -79,11 +79,11 @@ class PeerRpc(Protocol):
         """Exchange bootstrap information with the node at ``address``."""
         ...
 
-    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> ChangeReply:
+    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
         """Request a membership change."""
         ...
 
-    async def report(self, address: str, cluster: str) -> ReportReply:
+    async def report(self, address: str, cluster: str) -> NodeStatusResponse:
         """Return the status of a node of ``cluster``."""
         ...
 

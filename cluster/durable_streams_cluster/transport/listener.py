@@ -21,7 +21,13 @@ from durable_streams_cluster.transport.connection import ANSWER, HELLO, PAYLOAD,
 from durable_streams_cluster.transport.handshake import LANE, Accept, Identity, Reason, Refused, introduce, judge_dialer
 from durable_streams_cluster.transport.rpc_codec import Asked, said_from_wire, said_to_wire, wish_from_wire
 from durable_streams_cluster.transport.send_queue import Lane
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest, Introduction, ReportReply, ReportRequest
+from durable_streams_proto.v1.peer_pb2 import (
+    BootstrapStatus,
+    MemberChangeRequest,
+    MemberChangeResponse,
+    NodeStatusRequest,
+    NodeStatusResponse,
+)
 
 log = logging.getLogger(__name__)
 
@@ -41,11 +47,11 @@ class PeerRpcHandler(Protocol):
         """Receive another node's bootstrap information and return this node's."""
         ...
 
-    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> ChangeReply:
+    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> MemberChangeResponse:
         """Request a membership change in ``cluster``. ``handed_on`` marks a request forwarded by another node."""
         ...
 
-    def report(self, cluster: str) -> ReportReply:
+    def report(self, cluster: str) -> NodeStatusResponse:
         """Return this node's status. Raises Unavailable if the node is not a member of ``cluster``."""
         ...
 
@@ -168,15 +174,15 @@ class Listener:
         try:
             match question:
                 case frames.INTRODUCE:
-                    told = self._rpc.introduced(said_from_wire(Introduction.FromString(body)))
+                    told = self._rpc.introduced(said_from_wire(BootstrapStatus.FromString(body)))
                     return said_to_wire(told).SerializeToString()
                 case frames.CHANGE:
-                    request = ChangeRequest.FromString(body)
+                    request = MemberChangeRequest.FromString(body)
                     wish = wish_from_wire(request)
-                    reply = await self._rpc.change(wish, request.cluster, handed_on=request.handed_on)
+                    reply = await self._rpc.change(wish, request.cluster, handed_on=request.forwarded)
                     return reply.SerializeToString()
                 case frames.REPORT:
-                    return self._rpc.report(ReportRequest.FromString(body).cluster).SerializeToString()
+                    return self._rpc.report(NodeStatusRequest.FromString(body).cluster).SerializeToString()
                 case _:
                     raise ValueError("this build does not know what is asked")
         except DecodeError as error:

@@ -21,7 +21,12 @@ from durable_streams_cluster.transport.connection import (
     frame,
 )
 from durable_streams_cluster.transport.rpc_codec import Asked, said_from_wire, said_to_wire, wish_to_wire
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, Introduction, ReportReply, ReportRequest
+from durable_streams_proto.v1.peer_pb2 import (
+    BootstrapStatus,
+    MemberChangeResponse,
+    NodeStatusRequest,
+    NodeStatusResponse,
+)
 
 INTRODUCE_S = 2.0
 CHANGE_S = 20.0
@@ -41,21 +46,21 @@ class PeerRpcClient:
         """Say who this is, and learn who listens there."""
         answer = await self._ask(address, INTRODUCE, said_to_wire(said), INTRODUCE_S)
         try:
-            return said_from_wire(Introduction.FromString(answer))
+            return said_from_wire(BootstrapStatus.FromString(answer))
         except (ValueError, DecodeError) as error:
             raise ConnectionError(f"{address}: {error}") from error
 
-    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> ChangeReply:
+    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
         """Ask for another membership."""
         question = wish_to_wire(wish, cluster, handed_on=handed_on)
-        return ChangeReply.FromString(await self._ask(address, CHANGE, question, CHANGE_S))
+        return MemberChangeResponse.FromString(await self._ask(address, CHANGE, question, CHANGE_S))
 
-    async def report(self, address: str, cluster: str) -> ReportReply:
+    async def report(self, address: str, cluster: str) -> NodeStatusResponse:
         """Ask a node of ``cluster`` how it is; ends after ``REPORT_S``, name and connection included."""
         try:
             async with asyncio.timeout(REPORT_S):
-                return ReportReply.FromString(
-                    await self._ask(address, REPORT, ReportRequest(cluster=cluster), 2 * REPORT_S)
+                return NodeStatusResponse.FromString(
+                    await self._ask(address, REPORT, NodeStatusRequest(cluster=cluster), 2 * REPORT_S)
                 )
         except TimeoutError as error:
             raise ConnectionError(f"{address}: no answer within {REPORT_S:g} s") from error

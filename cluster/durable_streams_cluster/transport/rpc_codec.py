@@ -20,30 +20,30 @@ class Transfer(str):
 Asked = Wish | Transfer
 
 
-def said_to_wire(said: Said) -> pb.Introduction:
+def said_to_wire(said: Said) -> pb.BootstrapStatus:
     """See :func:`said_from_wire`."""
-    return pb.Introduction(
+    return pb.BootstrapStatus(
         node=said.node,
-        incarnation=said.incarnation,
+        instance_id=said.incarnation,
         cluster=said.cluster,
-        record=members_to_wire(said.record),
-        begun=said.begun,
-        initial=[pb.Member(node=node, address=address) for node, address in said.initial],
+        founding_members=members_to_wire(said.record),
+        bootstrapped=said.begun,
+        initial_members=[pb.Member(node=node, address=address) for node, address in said.initial],
         members=members_to_wire(said.members),
     )
 
 
-def said_from_wire(message: pb.Introduction) -> Said:
+def said_from_wire(message: pb.BootstrapStatus) -> Said:
     """What a node says of itself. Raises ValueError for what no node says."""
     if message.cluster and not is_cluster(message.cluster):
         raise ValueError("the cluster has no name")
     return Said(
         _node(message.node),
-        _incarnation(message.incarnation),
+        _incarnation(message.instance_id),
         message.cluster,
-        members_from_wire(message.record),
-        message.begun,
-        tuple((_node(each.node), _address(each.address)) for each in message.initial),
+        members_from_wire(message.founding_members),
+        message.bootstrapped,
+        tuple((_node(each.node), _address(each.address)) for each in message.initial_members),
         members_from_wire(message.members),
     )
 
@@ -58,9 +58,9 @@ def members_from_wire(members: Iterable[pb.Member]) -> tuple[Member, ...]:
     return tuple(map(_member, members))
 
 
-def wish_to_wire(wish: Asked, cluster: str, *, handed_on: bool = False) -> pb.ChangeRequest:
+def wish_to_wire(wish: Asked, cluster: str, *, handed_on: bool = False) -> pb.MemberChangeRequest:
     """See :func:`wish_from_wire`; ``cluster`` is the asker's."""
-    request = pb.ChangeRequest(cluster=cluster, handed_on=handed_on)
+    request = pb.MemberChangeRequest(cluster=cluster, forwarded=handed_on)
     match wish:
         case Join(member):
             request.join.CopyFrom(_member_to_wire(member))
@@ -71,15 +71,15 @@ def wish_to_wire(wish: Asked, cluster: str, *, handed_on: bool = False) -> pb.Ch
         case Remove(node):
             request.remove = node
         case Readdress(node, address):
-            request.readdress.CopyFrom(pb.Readdress(node=node, address=address))
+            request.update.CopyFrom(pb.MemberUpdate(node=node, address=address))
         case Transfer():
             request.transfer = wish
     return request
 
 
-def wish_from_wire(request: pb.ChangeRequest) -> Asked:
+def wish_from_wire(request: pb.MemberChangeRequest) -> Asked:
     """What is asked for. Raises ValueError for what this build does not know, or nobody can mean."""
-    match request.WhichOneof("wish"):
+    match request.WhichOneof("change"):
         case "join":
             return Join(_member(request.join))
         case "add":
@@ -88,8 +88,8 @@ def wish_from_wire(request: pb.ChangeRequest) -> Asked:
             return Promote(_node(request.promote))
         case "remove":
             return Remove(_node(request.remove))
-        case "readdress":
-            return Readdress(_node(request.readdress.node), _address(request.readdress.address))
+        case "update":
+            return Readdress(_node(request.update.node), _address(request.update.address))
         case "transfer":
             return Transfer(_node(request.transfer) if request.transfer else "")
         case _:
@@ -99,16 +99,16 @@ def wish_from_wire(request: pb.ChangeRequest) -> Asked:
 def _member_to_wire(member: Member) -> pb.Member:
     return pb.Member(
         node=member.node,
-        incarnation=member.incarnation,
+        instance_id=member.incarnation,
         address=member.address,
         voter=member.voter,
-        rises=member.rises,
+        auto_promote=member.rises,
     )
 
 
 def _member(message: pb.Member) -> Member:
-    incarnation, address = _incarnation(message.incarnation), _address(message.address)
-    return Member(_node(message.node), incarnation, address, message.voter, message.rises)
+    incarnation, address = _incarnation(message.instance_id), _address(message.address)
+    return Member(_node(message.node), incarnation, address, message.voter, message.auto_promote)
 
 
 def _node(name: str) -> NodeId:

@@ -1,1 +1,1 @@
-"""Version 1 of the services. Compatible changes only: fields are added, and a number that was used is never reused."""
+"""Version 1 of the services. Changes must be compatible: fields may be added, and field numbers are never reused."""

@@ -25,41 +25,41 @@ _sym_db = _symbol_database.Default()
 from durable_streams_proto.v1 import peer_pb2 as durable__streams__proto_dot_v1_dot_peer__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$durable_streams_proto/v1/admin.proto\x12\x12\x64urable_streams.v1\x1a#durable_streams_proto/v1/peer.proto\"\x1d\n\x0b\x43opyRequest\x12\x0e\n\x06wanted\x18\x01 \x03(\r\"\x89\x02\n\tCopyReply\x12\x32\n\x04made\x18\x01 \x01(\x0b\x32\".durable_streams.v1.CopyReply.MadeH\x00\x12\x0f\n\x05piece\x18\x02 \x01(\x0cH\x00\x1a\xae\x01\n\x04Made\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\x06\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\r\n\x05index\x18\x05 \x01(\x04\x12\x0f\n\x07version\x18\x06 \x01(\t\x12\x15\n\rfeature_level\x18\x07 \x01(\r\x12-\n\x05\x66iles\x18\x08 \x03(\x0b\x32\x1e.durable_streams.v1.CopiedFileB\x06\n\x04said\"6\n\nCopiedFile\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x0c\n\x04mark\x18\x03 \x01(\t\"\x1d\n\x0cUsageRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\t\"<\n\nUsageReply\x12.\n\x06owners\x18\x01 \x03(\x0b\x32\x1e.durable_streams.v1.OwnerUsage\"B\n\nOwnerUsage\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x0f\n\x07streams\x18\x02 \x01(\x04\x12\x14\n\x0cstored_bytes\x18\x03 \x01(\x04\"\x11\n\x0f\x44iagnoseRequest\"z\n\rDiagnoseReply\x12;\n\x05parts\x18\x01 \x03(\x0b\x32,.durable_streams.v1.DiagnoseReply.PartsEntry\x1a,\n\nPartsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"%\n\rStatusRequest\x12\x14\n\x0cmembers_only\x18\x01 \x01(\x08\"\x80\x01\n\x0bStatusReply\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0e\n\x06leader\x18\x02 \x01(\t\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x0f\n\x07\x63urrent\x18\x04 \x01(\x08\x12\x31\n\x07members\x18\x05 \x03(\x0b\x32 .durable_streams.v1.MemberStatus\"\xd1\x01\n\x0cMemberStatus\x12*\n\x06member\x18\x01 \x01(\x0b\x32\x1a.durable_streams.v1.Member\x12\x11\n\treachable\x18\x02 \x01(\x08\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12/\n\x06report\x18\x04 \x01(\x0b\x32\x1f.durable_streams.v1.ReportReply\x12\x18\n\x0bmatch_index\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x10\n\x03lag\x18\x06 \x01(\x04H\x01\x88\x01\x01\x42\x0e\n\x0c_match_indexB\x06\n\x04_lag2\x8e\x03\n\x05\x41\x64min\x12L\n\x06Status\x12!.durable_streams.v1.StatusRequest\x1a\x1f.durable_streams.v1.StatusReply\x12L\n\x06\x43hange\x12!.durable_streams.v1.ChangeRequest\x1a\x1f.durable_streams.v1.ChangeReply\x12R\n\x08\x44iagnose\x12#.durable_streams.v1.DiagnoseRequest\x1a!.durable_streams.v1.DiagnoseReply\x12I\n\x05Usage\x12 .durable_streams.v1.UsageRequest\x1a\x1e.durable_streams.v1.UsageReply\x12J\n\x04\x43opy\x12\x1f.durable_streams.v1.CopyRequest\x1a\x1d.durable_streams.v1.CopyReply(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$durable_streams_proto/v1/admin.proto\x12\x12\x64urable_streams.v1\x1a#durable_streams_proto/v1/peer.proto\")\n\x11\x43heckpointRequest\x12\x14\n\x0c\x66ile_indexes\x18\x01 \x03(\r\"l\n\x12\x43heckpointResponse\x12:\n\x08manifest\x18\x01 \x01(\x0b\x32&.durable_streams.v1.CheckpointManifestH\x00\x12\x0f\n\x05\x63hunk\x18\x02 \x01(\x0cH\x00\x42\t\n\x07payload\"\xc0\x01\n\x12\x43heckpointManifest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x13\n\x0binstance_id\x18\x03 \x01(\x06\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\r\n\x05index\x18\x05 \x01(\x04\x12\x0f\n\x07version\x18\x06 \x01(\t\x12\x15\n\rfeature_level\x18\x07 \x01(\r\x12\x31\n\x05\x66iles\x18\x08 \x03(\x0b\x32\".durable_streams.v1.CheckpointFile\"@\n\x0e\x43heckpointFile\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x12\n\ncontent_id\x18\x03 \x01(\t\"\x1d\n\x0cUsageRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\t\"?\n\rUsageResponse\x12.\n\x06owners\x18\x01 \x03(\x0b\x32\x1e.durable_streams.v1.OwnerUsage\"B\n\nOwnerUsage\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x0f\n\x07streams\x18\x02 \x01(\x04\x12\x14\n\x0cstored_bytes\x18\x03 \x01(\x04\"\x11\n\x0f\x44iagnoseRequest\"\x80\x01\n\x10\x44iagnoseResponse\x12>\n\x05\x66iles\x18\x01 \x03(\x0b\x32/.durable_streams.v1.DiagnoseResponse.FilesEntry\x1a,\n\nFilesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"%\n\rStatusRequest\x12\x14\n\x0cmembers_only\x18\x01 \x01(\x08\"\x8c\x01\n\x0eStatusResponse\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0e\n\x06leader\x18\x02 \x01(\t\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x18\n\x10leader_confirmed\x18\x04 \x01(\x08\x12\x31\n\x07members\x18\x05 \x03(\x0b\x32 .durable_streams.v1.MemberStatus\"\xd8\x01\n\x0cMemberStatus\x12*\n\x06member\x18\x01 \x01(\x0b\x32\x1a.durable_streams.v1.Member\x12\x11\n\treachable\x18\x02 \x01(\x08\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x36\n\x06report\x18\x04 \x01(\x0b\x32&.durable_streams.v1.NodeStatusResponse\x12\x18\n\x0bmatch_index\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x10\n\x03lag\x18\x06 \x01(\x04H\x01\x88\x01\x01\x42\x0e\n\x0c_match_indexB\x06\n\x04_lag2\xc5\x03\n\x05\x41\x64min\x12O\n\x06Status\x12!.durable_streams.v1.StatusRequest\x1a\".durable_streams.v1.StatusResponse\x12\x65\n\x10\x43hangeMembership\x12\'.durable_streams.v1.MemberChangeRequest\x1a(.durable_streams.v1.MemberChangeResponse\x12U\n\x08\x44iagnose\x12#.durable_streams.v1.DiagnoseRequest\x1a$.durable_streams.v1.DiagnoseResponse\x12L\n\x05Usage\x12 .durable_streams.v1.UsageRequest\x1a!.durable_streams.v1.UsageResponse\x12_\n\nCheckpoint\x12%.durable_streams.v1.CheckpointRequest\x1a&.durable_streams.v1.CheckpointResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'durable_streams_proto.v1.admin_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_DIAGNOSEREPLY_PARTSENTRY']._loaded_options = None
-  _globals['_DIAGNOSEREPLY_PARTSENTRY']._serialized_options = b'8\001'
-  _globals['_COPYREQUEST']._serialized_start=97
-  _globals['_COPYREQUEST']._serialized_end=126
-  _globals['_COPYREPLY']._serialized_start=129
-  _globals['_COPYREPLY']._serialized_end=394
-  _globals['_COPYREPLY_MADE']._serialized_start=212
-  _globals['_COPYREPLY_MADE']._serialized_end=386
-  _globals['_COPIEDFILE']._serialized_start=396
-  _globals['_COPIEDFILE']._serialized_end=450
-  _globals['_USAGEREQUEST']._serialized_start=452
-  _globals['_USAGEREQUEST']._serialized_end=481
-  _globals['_USAGEREPLY']._serialized_start=483
-  _globals['_USAGEREPLY']._serialized_end=543
-  _globals['_OWNERUSAGE']._serialized_start=545
-  _globals['_OWNERUSAGE']._serialized_end=611
-  _globals['_DIAGNOSEREQUEST']._serialized_start=613
-  _globals['_DIAGNOSEREQUEST']._serialized_end=630
-  _globals['_DIAGNOSEREPLY']._serialized_start=632
-  _globals['_DIAGNOSEREPLY']._serialized_end=754
-  _globals['_DIAGNOSEREPLY_PARTSENTRY']._serialized_start=710
-  _globals['_DIAGNOSEREPLY_PARTSENTRY']._serialized_end=754
-  _globals['_STATUSREQUEST']._serialized_start=756
-  _globals['_STATUSREQUEST']._serialized_end=793
-  _globals['_STATUSREPLY']._serialized_start=796
-  _globals['_STATUSREPLY']._serialized_end=924
-  _globals['_MEMBERSTATUS']._serialized_start=927
-  _globals['_MEMBERSTATUS']._serialized_end=1136
-  _globals['_ADMIN']._serialized_start=1139
-  _globals['_ADMIN']._serialized_end=1537
+  _globals['_DIAGNOSERESPONSE_FILESENTRY']._loaded_options = None
+  _globals['_DIAGNOSERESPONSE_FILESENTRY']._serialized_options = b'8\001'
+  _globals['_CHECKPOINTREQUEST']._serialized_start=97
+  _globals['_CHECKPOINTREQUEST']._serialized_end=138
+  _globals['_CHECKPOINTRESPONSE']._serialized_start=140
+  _globals['_CHECKPOINTRESPONSE']._serialized_end=248
+  _globals['_CHECKPOINTMANIFEST']._serialized_start=251
+  _globals['_CHECKPOINTMANIFEST']._serialized_end=443
+  _globals['_CHECKPOINTFILE']._serialized_start=445
+  _globals['_CHECKPOINTFILE']._serialized_end=509
+  _globals['_USAGEREQUEST']._serialized_start=511
+  _globals['_USAGEREQUEST']._serialized_end=540
+  _globals['_USAGERESPONSE']._serialized_start=542
+  _globals['_USAGERESPONSE']._serialized_end=605
+  _globals['_OWNERUSAGE']._serialized_start=607
+  _globals['_OWNERUSAGE']._serialized_end=673
+  _globals['_DIAGNOSEREQUEST']._serialized_start=675
+  _globals['_DIAGNOSEREQUEST']._serialized_end=692
+  _globals['_DIAGNOSERESPONSE']._serialized_start=695
+  _globals['_DIAGNOSERESPONSE']._serialized_end=823
+  _globals['_DIAGNOSERESPONSE_FILESENTRY']._serialized_start=779
+  _globals['_DIAGNOSERESPONSE_FILESENTRY']._serialized_end=823
+  _globals['_STATUSREQUEST']._serialized_start=825
+  _globals['_STATUSREQUEST']._serialized_end=862
+  _globals['_STATUSRESPONSE']._serialized_start=865
+  _globals['_STATUSRESPONSE']._serialized_end=1005
+  _globals['_MEMBERSTATUS']._serialized_start=1008
+  _globals['_MEMBERSTATUS']._serialized_end=1224
+  _globals['_ADMIN']._serialized_start=1227
+  _globals['_ADMIN']._serialized_end=1680
 # @@protoc_insertion_point(module_scope)

@@ -38,27 +38,27 @@ class AdminStub(object):
         self.Status = channel.unary_unary(
                 '/durable_streams.v1.Admin/Status',
                 request_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.StatusRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.StatusReply.FromString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.StatusResponse.FromString,
                 _registered_method=True)
-        self.Change = channel.unary_unary(
-                '/durable_streams.v1.Admin/Change',
-                request_serializer=durable__streams__proto_dot_v1_dot_peer__pb2.ChangeRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_peer__pb2.ChangeReply.FromString,
+        self.ChangeMembership = channel.unary_unary(
+                '/durable_streams.v1.Admin/ChangeMembership',
+                request_serializer=durable__streams__proto_dot_v1_dot_peer__pb2.MemberChangeRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_peer__pb2.MemberChangeResponse.FromString,
                 _registered_method=True)
         self.Diagnose = channel.unary_unary(
                 '/durable_streams.v1.Admin/Diagnose',
                 request_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.DiagnoseRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.DiagnoseReply.FromString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.DiagnoseResponse.FromString,
                 _registered_method=True)
         self.Usage = channel.unary_unary(
                 '/durable_streams.v1.Admin/Usage',
                 request_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.UsageRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.UsageReply.FromString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.UsageResponse.FromString,
                 _registered_method=True)
-        self.Copy = channel.stream_stream(
-                '/durable_streams.v1.Admin/Copy',
-                request_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.CopyRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.CopyReply.FromString,
+        self.Checkpoint = channel.stream_stream(
+                '/durable_streams.v1.Admin/Checkpoint',
+                request_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.CheckpointRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.CheckpointResponse.FromString,
                 _registered_method=True)
 
 
@@ -66,38 +66,39 @@ class AdminServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Status(self, request, context):
-        """Who belongs to the cluster, and how they are. UNAVAILABLE: this node is of no cluster yet; the details say why.
+        """Returns the members and their status. Fails with UNAVAILABLE and the reason if this node has not joined a cluster yet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Change(self, request, context):
-        """Change who belongs to the cluster, or who leads it. Of a node that is to join, the request may leave the incarnation
-        0: the node that is asked finds it out. INVALID_ARGUMENT: nobody can mean that.
+    def ChangeMembership(self, request, context):
+        """Changes the membership or transfers leadership. A `join` may leave instance_id at 0; the serving node then fetches it
+        from the joining node. Fails with INVALID_ARGUMENT if the request is malformed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Diagnose(self, request, context):
-        """What somebody who looks for the cause of a trouble wants to see of the node that is asked: its settings, checks,
-        metrics, newest log lines and what it runs on. Also of a node that is of no cluster yet.
+        """Returns a diagnostics bundle of the serving node: settings, health checks, metrics, recent log lines and platform
+        details. Works before the node has joined a cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Usage(self, request, context):
-        """What those who made streams keep in them, by who they are; also what is more than they may keep now.
+        """Returns the storage used by each stream owner, including any usage above the owner's current quota.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Copy(self, request_iterator, context):
-        """All that is stored, as of one moment after the call began, as the files of the node that is asked: what backups are
-        made from. It first says what there is. Then the client sends one request, and gets the bytes of what it names.
+    def Checkpoint(self, request_iterator, context):
+        """Streams a checkpoint of the serving node's store, for backups. The checkpoint is consistent as of one point in time
+        after the call started. The server first sends the manifest. The client then sends one request that selects files,
+        and receives their contents.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -109,27 +110,27 @@ def add_AdminServicer_to_server(servicer, server):
             'Status': grpc.unary_unary_rpc_method_handler(
                     servicer.Status,
                     request_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.StatusRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.StatusReply.SerializeToString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.StatusResponse.SerializeToString,
             ),
-            'Change': grpc.unary_unary_rpc_method_handler(
-                    servicer.Change,
-                    request_deserializer=durable__streams__proto_dot_v1_dot_peer__pb2.ChangeRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_peer__pb2.ChangeReply.SerializeToString,
+            'ChangeMembership': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChangeMembership,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_peer__pb2.MemberChangeRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_peer__pb2.MemberChangeResponse.SerializeToString,
             ),
             'Diagnose': grpc.unary_unary_rpc_method_handler(
                     servicer.Diagnose,
                     request_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.DiagnoseRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.DiagnoseReply.SerializeToString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.DiagnoseResponse.SerializeToString,
             ),
             'Usage': grpc.unary_unary_rpc_method_handler(
                     servicer.Usage,
                     request_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.UsageRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.UsageReply.SerializeToString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.UsageResponse.SerializeToString,
             ),
-            'Copy': grpc.stream_stream_rpc_method_handler(
-                    servicer.Copy,
-                    request_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.CopyRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.CopyReply.SerializeToString,
+            'Checkpoint': grpc.stream_stream_rpc_method_handler(
+                    servicer.Checkpoint,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.CheckpointRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.CheckpointResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -158,7 +159,7 @@ class Admin(object):
             target,
             '/durable_streams.v1.Admin/Status',
             durable__streams__proto_dot_v1_dot_admin__pb2.StatusRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_admin__pb2.StatusReply.FromString,
+            durable__streams__proto_dot_v1_dot_admin__pb2.StatusResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -170,7 +171,7 @@ class Admin(object):
             _registered_method=True)
 
     @staticmethod
-    def Change(request,
+    def ChangeMembership(request,
             target,
             options=(),
             channel_credentials=None,
@@ -183,9 +184,9 @@ class Admin(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/durable_streams.v1.Admin/Change',
-            durable__streams__proto_dot_v1_dot_peer__pb2.ChangeRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_peer__pb2.ChangeReply.FromString,
+            '/durable_streams.v1.Admin/ChangeMembership',
+            durable__streams__proto_dot_v1_dot_peer__pb2.MemberChangeRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_peer__pb2.MemberChangeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -212,7 +213,7 @@ class Admin(object):
             target,
             '/durable_streams.v1.Admin/Diagnose',
             durable__streams__proto_dot_v1_dot_admin__pb2.DiagnoseRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_admin__pb2.DiagnoseReply.FromString,
+            durable__streams__proto_dot_v1_dot_admin__pb2.DiagnoseResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -239,7 +240,7 @@ class Admin(object):
             target,
             '/durable_streams.v1.Admin/Usage',
             durable__streams__proto_dot_v1_dot_admin__pb2.UsageRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_admin__pb2.UsageReply.FromString,
+            durable__streams__proto_dot_v1_dot_admin__pb2.UsageResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -251,7 +252,7 @@ class Admin(object):
             _registered_method=True)
 
     @staticmethod
-    def Copy(request_iterator,
+    def Checkpoint(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -264,9 +265,9 @@ class Admin(object):
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/durable_streams.v1.Admin/Copy',
-            durable__streams__proto_dot_v1_dot_admin__pb2.CopyRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_admin__pb2.CopyReply.FromString,
+            '/durable_streams.v1.Admin/Checkpoint',
+            durable__streams__proto_dot_v1_dot_admin__pb2.CheckpointRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_admin__pb2.CheckpointResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -37,27 +37,27 @@ class StreamsStub(object):
         self.Create = channel.unary_unary(
                 '/durable_streams.v1.Streams/Create',
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.CreateRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.CreateReply.FromString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.CreateResponse.FromString,
                 _registered_method=True)
         self.Append = channel.unary_unary(
                 '/durable_streams.v1.Streams/Append',
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.AppendRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.AppendReply.FromString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.AppendResponse.FromString,
                 _registered_method=True)
         self.Delete = channel.unary_unary(
                 '/durable_streams.v1.Streams/Delete',
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.DeleteRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.DeleteReply.FromString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.DeleteResponse.FromString,
                 _registered_method=True)
         self.Head = channel.unary_unary(
                 '/durable_streams.v1.Streams/Head',
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.HeadRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.HeadReply.FromString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.HeadResponse.FromString,
                 _registered_method=True)
         self.List = channel.unary_unary(
                 '/durable_streams.v1.Streams/List',
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ListRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ListReply.FromString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ListResponse.FromString,
                 _registered_method=True)
         self.Read = channel.unary_unary(
                 '/durable_streams.v1.Streams/Read',
@@ -71,18 +71,18 @@ class StreamsStub(object):
                 _registered_method=True)
         self.Write = channel.stream_stream(
                 '/durable_streams.v1.Streams/Write',
-                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.WriteRequests.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.WriteReplies.FromString,
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.WriteRequestBatch.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.WriteResponseBatch.FromString,
                 _registered_method=True)
-        self.Nodes = channel.unary_stream(
-                '/durable_streams.v1.Streams/Nodes',
-                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.NodesRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.NodesReply.FromString,
+        self.WatchTopology = channel.unary_stream(
+                '/durable_streams.v1.Streams/WatchTopology',
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.TopologyRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.TopologyResponse.FromString,
                 _registered_method=True)
-        self.Share = channel.stream_stream(
-                '/durable_streams.v1.Streams/Share',
-                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.Said.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.Said.FromString,
+        self.Broadcast = channel.stream_stream(
+                '/durable_streams.v1.Streams/Broadcast',
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.FromString,
                 _registered_method=True)
 
 
@@ -90,80 +90,87 @@ class StreamsServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Create(self, request, context):
-        """Create a stream, or confirm that one is there as asked; with `fork`, a fork of another one (PROTOCOL 5.1, 4.2).
+        """Creates a stream, or confirms that an identical one exists. With `fork`, forks another stream (PROTOCOL 5.1, 4.2).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Append(self, request, context):
-        """Append, close, or both (PROTOCOL 5.2, 5.3). For more than a few a second, see Write.
+        """Appends to a stream, closes it, or both (PROTOCOL 5.2, 5.3). Use Write for high request rates.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Delete a stream (PROTOCOL 5.4). Its data stays for as long as forks need it.
+        """Deletes a stream (PROTOCOL 5.4). Its data is retained for as long as forks need it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Head(self, request, context):
-        """What is known of a stream besides its data; renews no window (PROTOCOL 5.5).
+        """Returns a stream's metadata. Does not renew its TTL (PROTOCOL 5.5).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Streams by path, but for those below "__ds/": gateways keep them, in a form that may change. Leave them alone.
+        """Lists streams, sorted by path. Omits the internal streams under "__ds/". Gateways manage those, their format may
+        change, and applications must not use them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Read(self, request, context):
-        """Whole appends from an offset on, up to a page (PROTOCOL 5.6).
+        """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Follow(self, request, context):
-        """As Read, and then what is appended, as it comes; a page without bodies says that the reader is up to date. The call
-        ends well behind the last page of a closed stream. Otherwise with an Error: UNAVAILABLE says to go on elsewhere, from
-        `next_offset` of the last page.
+        """Reads from an offset, then streams new appends as they are committed. A page without bodies means that the reader is
+        up to date. The call ends with OK after the last page of a closed stream, and with an Error otherwise. After
+        UNAVAILABLE, resume on another node from the `next_offset` of the last page.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Write(self, request_iterator, context):
-        """Many creates, appends and deletes, in batches, without waiting for replies. What is written to one stream on one call
-        happens in the order in which it was sent, except for what is refused as OVERLOADED or STORAGE_FULL: that is left out,
-        and what came behind it goes on. Replies come in any order, each with the number of its request. When the call
-        breaks, what was not answered may or may not have happened; when the server ends it well, it has not: send it on
-        another call. It says so before (`ends`). Of the server's initial metadata, which it sends at once,
-        "ds-max-append-bytes" is how large a body may be: a message that is larger than that and 64 KiB ends the call.
+        """Pipelines batches of creates, appends and deletes.
+
+        Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
+        OVERLOADED or STORAGE_FULL is skipped, and later requests still proceed. Responses arrive in any order and carry the
+        `request_id` of their request.
+
+        If the call fails, unanswered requests may or may not have been applied. If the server ends it with OK, they were not
+        applied; resend them on a new call. The server sets `draining` before it ends the call this way.
+
+        The server sends its initial metadata immediately. "ds-max-append-bytes" is the maximum size of a body. A message that
+        exceeds this size by more than 64 KiB fails the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Nodes(self, request, context):
-        """Which nodes there are and who leads, and again whenever that changes. Any node answers anything; what is asked of the
-        leader takes one hop less. Whoever dials an address that it has from here should ask there first, by the same call,
-        whether it is that node of that cluster: what a node calls itself may be something else on another machine.
+    def WatchTopology(self, request, context):
+        """Streams the cluster's nodes and leader: once at the start, then after every change. Any node serves any request, but
+        sending it to the leader saves one hop. An advertised address may reach a different server from the client's network,
+        so a client should call WatchTopology on each new address first and verify the cluster ID and node name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Share(self, request_iterator, context):
-        """For gateways: what is said beside the log, of who is at which document. Each message is told to all others, at once
-        and never again. Nobody answers: what is lost is said anew by who said it.
+    def Broadcast(self, request_iterator, context):
+        """Gateways only: exchanges ephemeral messages that bypass the Raft log, such as Yjs awareness updates. Each message is
+        sent immediately and at most once to all other participants. There are no acknowledgements; publishers compensate for
+        loss by publishing their state again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -175,27 +182,27 @@ def add_StreamsServicer_to_server(servicer, server):
             'Create': grpc.unary_unary_rpc_method_handler(
                     servicer.Create,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.CreateRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.CreateReply.SerializeToString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.CreateResponse.SerializeToString,
             ),
             'Append': grpc.unary_unary_rpc_method_handler(
                     servicer.Append,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.AppendRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.AppendReply.SerializeToString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.AppendResponse.SerializeToString,
             ),
             'Delete': grpc.unary_unary_rpc_method_handler(
                     servicer.Delete,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.DeleteRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.DeleteReply.SerializeToString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.DeleteResponse.SerializeToString,
             ),
             'Head': grpc.unary_unary_rpc_method_handler(
                     servicer.Head,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.HeadRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.HeadReply.SerializeToString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.HeadResponse.SerializeToString,
             ),
             'List': grpc.unary_unary_rpc_method_handler(
                     servicer.List,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ListRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ListReply.SerializeToString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ListResponse.SerializeToString,
             ),
             'Read': grpc.unary_unary_rpc_method_handler(
                     servicer.Read,
@@ -209,18 +216,18 @@ def add_StreamsServicer_to_server(servicer, server):
             ),
             'Write': grpc.stream_stream_rpc_method_handler(
                     servicer.Write,
-                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.WriteRequests.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.WriteReplies.SerializeToString,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.WriteRequestBatch.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.WriteResponseBatch.SerializeToString,
             ),
-            'Nodes': grpc.unary_stream_rpc_method_handler(
-                    servicer.Nodes,
-                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.NodesRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.NodesReply.SerializeToString,
+            'WatchTopology': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchTopology,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.TopologyRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.TopologyResponse.SerializeToString,
             ),
-            'Share': grpc.stream_stream_rpc_method_handler(
-                    servicer.Share,
-                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.Said.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.Said.SerializeToString,
+            'Broadcast': grpc.stream_stream_rpc_method_handler(
+                    servicer.Broadcast,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -249,7 +256,7 @@ class Streams(object):
             target,
             '/durable_streams.v1.Streams/Create',
             durable__streams__proto_dot_v1_dot_streams__pb2.CreateRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_streams__pb2.CreateReply.FromString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.CreateResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -276,7 +283,7 @@ class Streams(object):
             target,
             '/durable_streams.v1.Streams/Append',
             durable__streams__proto_dot_v1_dot_streams__pb2.AppendRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_streams__pb2.AppendReply.FromString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.AppendResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -303,7 +310,7 @@ class Streams(object):
             target,
             '/durable_streams.v1.Streams/Delete',
             durable__streams__proto_dot_v1_dot_streams__pb2.DeleteRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_streams__pb2.DeleteReply.FromString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.DeleteResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -330,7 +337,7 @@ class Streams(object):
             target,
             '/durable_streams.v1.Streams/Head',
             durable__streams__proto_dot_v1_dot_streams__pb2.HeadRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_streams__pb2.HeadReply.FromString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.HeadResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -357,7 +364,7 @@ class Streams(object):
             target,
             '/durable_streams.v1.Streams/List',
             durable__streams__proto_dot_v1_dot_streams__pb2.ListRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_streams__pb2.ListReply.FromString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.ListResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -437,8 +444,8 @@ class Streams(object):
             request_iterator,
             target,
             '/durable_streams.v1.Streams/Write',
-            durable__streams__proto_dot_v1_dot_streams__pb2.WriteRequests.SerializeToString,
-            durable__streams__proto_dot_v1_dot_streams__pb2.WriteReplies.FromString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.WriteRequestBatch.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.WriteResponseBatch.FromString,
             options,
             channel_credentials,
             insecure,
@@ -450,7 +457,7 @@ class Streams(object):
             _registered_method=True)
 
     @staticmethod
-    def Nodes(request,
+    def WatchTopology(request,
             target,
             options=(),
             channel_credentials=None,
@@ -463,9 +470,9 @@ class Streams(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/durable_streams.v1.Streams/Nodes',
-            durable__streams__proto_dot_v1_dot_streams__pb2.NodesRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_streams__pb2.NodesReply.FromString,
+            '/durable_streams.v1.Streams/WatchTopology',
+            durable__streams__proto_dot_v1_dot_streams__pb2.TopologyRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.TopologyResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -477,7 +484,7 @@ class Streams(object):
             _registered_method=True)
 
     @staticmethod
-    def Share(request_iterator,
+    def Broadcast(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -490,9 +497,9 @@ class Streams(object):
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/durable_streams.v1.Streams/Share',
-            durable__streams__proto_dot_v1_dot_streams__pb2.Said.SerializeToString,
-            durable__streams__proto_dot_v1_dot_streams__pb2.Said.FromString,
+            '/durable_streams.v1.Streams/Broadcast',
+            durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.FromString,
             options,
             channel_credentials,
             insecure,

@@ -8,10 +8,10 @@ import pytest
 
 from durable_streams_client.cli import main as command
 from durable_streams_proto.v1.admin_pb2 import OwnerUsage
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest, Member
+from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeRequest, MemberChangeResponse
 from tests.client.fake_admin import N1, N2, N3, Node, listening, status
 
-DONE, NO_LEADER = ChangeReply.DONE, ChangeReply.NO_LEADER
+DONE, NO_LEADER = MemberChangeResponse.DONE, MemberChangeResponse.NO_LEADER
 
 
 def run(*argv: str, environ: dict[str, str] | None = None) -> int:
@@ -99,29 +99,29 @@ def test_the_environment_names_the_nodes(capsys: pytest.CaptureFixture[str]) -> 
     [
         (
             ["add", "n3=[fd00::3]:4439"],
-            ChangeRequest(join=Member(node="n3", address="[fd00::3]:4439", rises=True)),
+            MemberChangeRequest(join=Member(node="n3", address="[fd00::3]:4439", auto_promote=True)),
             [N1, N2, N3],
             "n3 is a learner, and a voter as soon as it has caught up: see durable-streams admin status\n",
         ),
         (
             ["add", "--learner", "n3=c:4439"],
-            ChangeRequest(join=Member(node="n3", address="c:4439")),
-            [N1, N2, Member(node="n3", incarnation=3)],
+            MemberChangeRequest(join=Member(node="n3", address="c:4439")),
+            [N1, N2, Member(node="n3", instance_id=3)],
             "n3 is a learner until it is promoted: durable-streams admin promote n3\n",
         ),
-        (["promote", "n2"], ChangeRequest(promote="n2"), [N1, N2], "n2 is a voter\n"),
+        (["promote", "n2"], MemberChangeRequest(promote="n2"), [N1, N2], "n2 is a voter\n"),
         (
             ["remove", "n3"],
-            ChangeRequest(remove="n3"),
+            MemberChangeRequest(remove="n3"),
             [N1, N2],
             "n3 belongs to the cluster no more. Its process can be ended, and its data directory deleted\n",
         ),
     ],
 )
 def test_a_change(
-    argv: list[str], asks: ChangeRequest, members: list[Member], says: str, capsys: pytest.CaptureFixture[str]
+    argv: list[str], asks: MemberChangeRequest, members: list[Member], says: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    node = Node(ChangeReply(result=DONE, cluster="c-1", members=members))
+    node = Node(MemberChangeResponse(result=DONE, cluster="c-1", members=members))
     with listening(node) as target:
         assert run(*argv, "--target", target) == 0
         assert capsys.readouterr().out == says
@@ -138,9 +138,9 @@ def test_a_change(
 
 def test_without_a_leader_it_asks_again(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr("durable_streams_client.admin.client.AGAIN_S", 0.01)
-    leaderless = ChangeReply(result=NO_LEADER, text="no leader is known here")
+    leaderless = MemberChangeResponse(result=NO_LEADER, message="no leader is known here")
     one = Node(leaderless)
-    two = Node(leaderless, ChangeReply(result=NO_LEADER), ChangeReply(result=DONE, members=[N1]))
+    two = Node(leaderless, MemberChangeResponse(result=NO_LEADER), MemberChangeResponse(result=DONE, members=[N1]))
     with listening(one, two) as targets:
         assert run("remove", "n2", "--target", targets) == 0
         assert (len(one.asked), len(two.asked)) == (3, 3)
@@ -152,9 +152,12 @@ def test_without_a_leader_it_asks_again(monkeypatch: pytest.MonkeyPatch, capsys:
 @pytest.mark.parametrize(
     ("reply", "says"),
     [
-        (ChangeReply(result=ChangeReply.REFUSED, text="it is the last voter"), "error: it is the last voter\n"),
         (
-            ChangeReply(result=ChangeReply.UNKNOWN, text="it takes long"),
+            MemberChangeResponse(result=MemberChangeResponse.REJECTED, message="it is the last voter"),
+            "error: it is the last voter\n",
+        ),
+        (
+            MemberChangeResponse(result=MemberChangeResponse.UNKNOWN, message="it takes long"),
             "error: it may or may not be done: it takes long. Next step: see what came of it with durable-streams "
             "admin members\n",
         ),
@@ -164,7 +167,7 @@ def test_without_a_leader_it_asks_again(monkeypatch: pytest.MonkeyPatch, capsys:
     ],
 )
 def test_what_is_not_done_or_not_known_is_asked_of_nobody_else(
-    reply: ChangeReply | grpc.StatusCode, says: str, capsys: pytest.CaptureFixture[str]
+    reply: MemberChangeResponse | grpc.StatusCode, says: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node, other = Node(reply), Node(reply)
     with listening(node, other) as targets:
@@ -177,13 +180,13 @@ def test_what_is_not_done_or_not_known_is_asked_of_nobody_else(
 
 
 def test_what_a_node_says_does_not_move_the_cursor(capsys: pytest.CaptureFixture[str]) -> None:
-    with listening(Node(ChangeReply(result=ChangeReply.REFUSED, text="\x1b[2Jno\n"))) as target:
+    with listening(Node(MemberChangeResponse(result=MemberChangeResponse.REJECTED, message="\x1b[2Jno\n"))) as target:
         assert run("remove", "n2", "--target", target) == 1
     assert capsys.readouterr().err == "durable-streams: error:  [2Jno \n"
 
 
 def test_a_transfer_says_who_leads_then(capsys: pytest.CaptureFixture[str]) -> None:
-    node = Node(ChangeReply(result=DONE), said=status())
+    node = Node(MemberChangeResponse(result=DONE), said=status())
     with listening(node) as target:
         assert run("transfer", "--target", target) == 0
         assert capsys.readouterr().out == "n1 leads in term 7\n"
@@ -191,7 +194,7 @@ def test_a_transfer_says_who_leads_then(capsys: pytest.CaptureFixture[str]) -> N
         assert json.loads(capsys.readouterr().out) == {"cluster": "c-1", "leader": "n1", "term": 7, "current": True}
         assert run("transfer", "n2", "--target", target) == 1
     assert "n1 leads in term 7, and not n2. Next step: ask again" in capsys.readouterr().err
-    assert node.asked == [ChangeRequest(transfer=to) for to in ("", "n1", "n2")]
+    assert node.asked == [MemberChangeRequest(transfer=to) for to in ("", "n1", "n2")]
 
 
 # --- What is typed.

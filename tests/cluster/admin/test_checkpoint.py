@@ -15,7 +15,7 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.service.local import LocalStreams
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.streams.outcomes import Appended
-from durable_streams_proto.v1.admin_pb2 import CopyReply, CopyRequest
+from durable_streams_proto.v1.admin_pb2 import CheckpointRequest, CheckpointResponse
 from tests.cluster.auth.factories import looped
 from tests.compat.content import append, create, streams_in
 
@@ -35,14 +35,14 @@ class Taker:
 
     def __init__(self, *wanted: int) -> None:
         self.wanted = wanted
-        self.got: list[CopyReply] = []
+        self.got: list[CheckpointResponse] = []
         self.may_go_on = asyncio.Event()
 
     async def read(self) -> object:
         await self.may_go_on.wait()
-        return CopyRequest(wanted=self.wanted)
+        return CheckpointRequest(file_indexes=self.wanted)
 
-    async def send(self, reply: CopyReply) -> None:
+    async def send(self, reply: CheckpointResponse) -> None:
         self.got.append(reply)
 
 
@@ -56,10 +56,10 @@ async def test_one_at_a_time_while_appends_go_on(tmp_path: Path) -> None:
         with pytest.raises(Overloaded, match="ask another one"):
             await copies.give(first.read, first.send)
         assert (tmp_path / "copy" / "db" / "CURRENT").exists()
-        first.wanted = tuple(range(len(first.got[0].made.files)))
+        first.wanted = tuple(range(len(first.got[0].manifest.files)))
         first.may_go_on.set()
         await giving
-        assert sum(len(each.piece) for each in first.got) == sum(each.size for each in first.got[0].made.files)
+        assert sum(len(each.chunk) for each in first.got) == sum(each.size for each in first.got[0].manifest.files)
         assert not (tmp_path / "copy").exists()
 
 

@@ -14,7 +14,7 @@ from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.memory import MemoryKv
-from durable_streams_proto.v1.peer_pb2 import Follower, ReportReply
+from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse
 from tests.support.virtual_time_node import SimulatedClock, append, create, new_driver, simulate, started
 
 MEMBERS = tuple(Member(NodeId(f"n{number}"), number, f"h{number}:4439", voter=number < 4) for number in range(1, 5))
@@ -25,11 +25,11 @@ FINE = ReadinessStatus((), draining=False)
 class Others:
     """Answer as a test says; who is not in ``reports`` does not."""
 
-    def __init__(self, **reports: ReportReply) -> None:
+    def __init__(self, **reports: NodeStatusResponse) -> None:
         self.reports = {f"h{name[1:]}:4439": report for name, report in reports.items()}
         self.asked: list[tuple[str, str]] = []
 
-    async def report(self, address: str, cluster: str) -> ReportReply:
+    async def report(self, address: str, cluster: str) -> NodeStatusResponse:
         self.asked.append((address, cluster))
         if address not in self.reports:
             raise ConnectionError(f"{address}: no answer within 2 s")
@@ -46,14 +46,20 @@ def one_of_four(others: Others) -> StatusReporter:
     return StatusReporter(stored=STORED, driver=driver, readiness=lambda: FINE, rpc=others)
 
 
-def report(name: str, term: int, **more: object) -> ReportReply:
-    return ReportReply(node=name, incarnation=int(name[1:]), term=term, **more)  # type: ignore[arg-type]
+def report(name: str, term: int, **more: object) -> NodeStatusResponse:
+    return NodeStatusResponse(node=name, instance_id=int(name[1:]), term=term, **more)  # type: ignore[arg-type]
 
 
-def leads(name: str, term: int, committed: int, **match: int) -> ReportReply:
-    followers = [Follower(node=node, match=index) for node, index in match.items()]
+def leads(name: str, term: int, committed: int, **match: int) -> NodeStatusResponse:
+    followers = [FollowerProgress(node=node, match_index=index) for node, index in match.items()]
     return report(
-        name, term, role=ReportReply.LEADER, leader=name, committed_index=committed, last_index=99, followers=followers
+        name,
+        term,
+        role=NodeStatusResponse.LEADER,
+        leader=name,
+        committed_index=committed,
+        last_index=99,
+        followers=followers,
     )
 
 
@@ -80,14 +86,19 @@ def test_a_node_alone_says_how_it_is() -> None:
         reply = await StatusReporter(stored=stored, driver=world.driver, readiness=lambda: standing, rpc=None).gather(
             members_only=False
         )
-        assert (reply.cluster, reply.leader, reply.term, reply.current) == ("c-1", "n1", 1, True)
+        assert (reply.cluster, reply.leader, reply.term, reply.leader_confirmed) == ("c-1", "n1", 1, True)
         (row,) = reply.members
         assert row.reachable
         assert (row.lag, row.HasField("match_index")) == (0, False)
         said = row.report
-        assert (said.node, said.incarnation, said.version, said.role) == ("n1", 7, __version__, ReportReply.LEADER)
+        assert (said.node, said.instance_id, said.version, said.role) == (
+            "n1",
+            7,
+            __version__,
+            NodeStatusResponse.LEADER,
+        )
         assert (said.first_index, said.last_index, said.committed_index, said.applied_index) == (1, 2, 2, 2)
-        assert (said.disk_free, said.disk_size) == (0, 0), "it has none"
+        assert (said.disk_free_bytes, said.disk_size_bytes) == (0, 0), "it has none"
         assert (list(said.not_ready), said.draining) == (["disk: almost full"], True)
 
     simulate(play)
@@ -97,7 +108,7 @@ def test_the_leader_of_the_newest_term_says_how_far_the_others_are() -> None:
     async def play() -> None:
         others = Others(n2=leads("n2", 4, 90, n1=1, n3=1), n3=leads("n3", 5, 50, n1=48, n2=60, n4=10))
         reply = await one_of_four(others).gather(members_only=False)
-        assert (reply.leader, reply.term, reply.current) == ("n3", 5, False)
+        assert (reply.leader, reply.term, reply.leader_confirmed) == ("n3", 5, False)
         assert [row.reachable for row in reply.members] == [True, True, True, False]
         assert [row.lag for row in reply.members] == [2, 0, 0, 40]
         assert [row.match_index for row in reply.members] == [48, 60, 0, 10]
@@ -120,7 +131,7 @@ def test_a_leader_that_does_not_answer_is_known_by_those_that_follow_it() -> Non
 def test_who_answers_in_a_members_place_is_not_that_member() -> None:
     async def play() -> None:
         wiped = report("n3", 1)
-        wiped.incarnation = 33
+        wiped.instance_id = 33
         reply = await one_of_four(Others(n2=report("n9", 1), n3=wiped)).gather(members_only=False)
         assert [row.reachable for row in reply.members] == [True, False, False, False]
         assert "n9 answers" in reply.members[1].error
@@ -138,7 +149,7 @@ def test_only_members_are_known_without_asking_anybody_and_in_bounded_time() -> 
         assert asyncio.get_running_loop().time() - before <= CATCH_UP_S + 0.01
         assert [row.member.node for row in reply.members] == ["n1", "n2", "n3", "n4"]
         assert not any(row.reachable for row in reply.members)
-        assert not reply.current
+        assert not reply.leader_confirmed
         assert others.asked == []
 
     simulate(play)

@@ -109,7 +109,7 @@ def test_a_trace_goes_on_over_grpc() -> None:
             call = one.stub.Write()
             asked = [request(1, b"a"), request(2, b"b")]
             asked[1].traceparent = PARENT
-            await call.write(pb.WriteRequests(requests=asked))
+            await call.write(pb.WriteRequestBatch(requests=asked))
             assert set(await replies(call, 2)) == {1, 2}
             await call.done_writing()
             await one.stub.Append(asked[0].append, metadata=(("traceparent", PARENT),))

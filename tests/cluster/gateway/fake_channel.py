@@ -152,10 +152,10 @@ class Node:
         await self.travel()
         return reply
 
-    async def Head(self, request: pb.HeadRequest, **_: Any) -> pb.HeadReply:  # noqa: N802
+    async def Head(self, request: pb.HeadRequest, **_: Any) -> pb.HeadResponse:  # noqa: N802
         return await self._unary("Head", lambda: self.calls.head(ANYBODY, request))
 
-    async def List(self, request: pb.ListRequest, **_: Any) -> pb.ListReply:  # noqa: N802
+    async def List(self, request: pb.ListRequest, **_: Any) -> pb.ListResponse:  # noqa: N802
         return await self._unary("List", lambda: self.calls.list_streams(ANYBODY, request))
 
     async def Read(self, request: pb.ReadRequest, **_: Any) -> pb.Page:  # noqa: N802

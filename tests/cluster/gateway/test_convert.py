@@ -114,15 +114,15 @@ def _is_error(kind: object) -> bool:
 
 def written(reply: streams_wire.Reply) -> codec.Written:
     match reply:
-        case pb.AppendReply():
-            made = pb.WriteReply(number=1, append=reply)
-        case pb.CreateReply():
-            made = pb.WriteReply(number=1, create=reply)
-        case pb.DeleteReply():
-            made = pb.WriteReply(number=1, delete=reply)
+        case pb.AppendResponse():
+            made = pb.WriteResponse(request_id=1, append=reply)
+        case pb.CreateResponse():
+            made = pb.WriteResponse(request_id=1, create=reply)
+        case pb.DeleteResponse():
+            made = pb.WriteResponse(request_id=1, delete=reply)
         case pb.Error():
-            made = pb.WriteReply(number=1, error=reply)
-    return codec.written(pb.WriteReply.FromString(made.SerializeToString()))
+            made = pb.WriteResponse(request_id=1, error=reply)
+    return codec.written(pb.WriteResponse.FromString(made.SerializeToString()))
 
 
 def told(reply: streams_wire.Reply) -> o.Outcome | BadRequest | ClusterError:
@@ -239,7 +239,7 @@ def test_a_code_of_a_newer_node_is_taken_by_what_may_be_done_about_it(retryable:
 
 
 def told_of_nothing() -> object:
-    return convert.told_of(codec.written(pb.WriteReply(number=1)))  # type: ignore[arg-type]
+    return convert.told_of(codec.written(pb.WriteResponse(request_id=1)))  # type: ignore[arg-type]
 
 
 # --- Pages, and what is known besides.
@@ -276,10 +276,10 @@ def test_a_page_is_what_it_was(page: Page) -> None:
 
 @given(st.lists(st.builds(Described, WORDS, TYPES, OFFSETS, OFFSETS, st.booleans(), TTLS, ENDS), max_size=3))
 def test_what_is_known_of_a_stream_is_what_it_was(found: list[Described]) -> None:
-    listed = pb.ListReply.FromString(streams_wire.list_of(found, 3).SerializeToString())
+    listed = pb.ListResponse.FromString(streams_wire.list_of(found, 3).SerializeToString())
     assert [convert.described_of(each.path, each) for each in codec.listed(listed)] == found
     for each in found:
-        head = pb.HeadReply.FromString(streams_wire.head_of(each).SerializeToString())
+        head = pb.HeadResponse.FromString(streams_wire.head_of(each).SerializeToString())
         assert convert.described_of(each.path, codec.head(head)) == each
 
 

@@ -93,8 +93,8 @@ class Served:
     def __init__(self, world: World, calls: StreamsHandlers, stub: Any, target: str) -> None:
         self.world, self.calls, self.stub, self.target = world, calls, stub, target
 
-    async def create(self, path: str = "s", content_type: str | None = "text/plain", **more: Any) -> pb.CreateReply:
-        made: pb.CreateReply = await self.stub.Create(pb.CreateRequest(path=path, content_type=content_type, **more))
+    async def create(self, path: str = "s", content_type: str | None = "text/plain", **more: Any) -> pb.CreateResponse:
+        made: pb.CreateResponse = await self.stub.Create(pb.CreateRequest(path=path, content_type=content_type, **more))
         return made
 
     async def append(self, body: bytes, path: str = "s", content_type: str = "text/plain", **more: Any) -> Any:
@@ -145,13 +145,13 @@ async def served(
 
 def append(number: int, body: bytes, path: str = "s", **more: Any) -> pb.WriteRequest:
     asked = pb.AppendRequest(path=path, content_type="text/plain", body=body, **more)
-    return pb.WriteRequest(number=number, append=asked)
+    return pb.WriteRequest(request_id=number, append=asked)
 
 
-async def replies(call: Any, count: int) -> dict[int, pb.WriteReply]:
-    found: dict[int, pb.WriteReply] = {}
+async def replies(call: Any, count: int) -> dict[int, pb.WriteResponse]:
+    found: dict[int, pb.WriteResponse] = {}
     while len(found) < count:
-        found |= {each.number: each for each in (await call.read()).replies}
+        found |= {each.request_id: each for each in (await call.read()).responses}
     return found
 
 

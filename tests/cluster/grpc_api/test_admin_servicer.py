@@ -9,9 +9,9 @@ import pytest
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.common.limits import GrpcLimits
 from durable_streams_cluster.config.schema import Address
-from durable_streams_proto.v1.admin_pb2 import StatusReply, StatusRequest
+from durable_streams_proto.v1.admin_pb2 import StatusRequest, StatusResponse
 from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest
+from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 from tests.cluster.grpc_api.harness import grpc_server, unjoined_admin
 from tests.cluster.transport.harness import run
 
@@ -21,19 +21,19 @@ class Answers:
 
     def __init__(self) -> None:
         self.members_only: list[bool] = []
-        self.reply = StatusReply(cluster="c-1")
+        self.reply = StatusResponse(cluster="c-1")
         self.failure: Exception | None = None
 
-    async def status(self, *, members_only: bool) -> StatusReply:
+    async def status(self, *, members_only: bool) -> StatusResponse:
         self.members_only.append(members_only)
         if self.failure is not None:
             raise self.failure
         return self.reply
 
-    async def change(self, request: ChangeRequest) -> ChangeReply:
+    async def change(self, request: MemberChangeRequest) -> MemberChangeResponse:
         if self.failure is not None:
             raise self.failure
-        return ChangeReply(result=ChangeReply.DONE, text=request.remove)
+        return MemberChangeResponse(result=MemberChangeResponse.DONE, message=request.remove)
 
 
 def test_answers_and_refusals() -> None:
@@ -45,18 +45,18 @@ def test_answers_and_refusals() -> None:
             async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
                 stub = AdminStub(channel)
                 assert (await stub.Status(StatusRequest(members_only=True))).cluster == "c-1"
-                assert (await stub.Change(ChangeRequest(remove="n2"))).text == "n2"
+                assert (await stub.ChangeMembership(MemberChangeRequest(remove="n2"))).message == "n2"
                 answers.failure = Unavailable("this node is of no cluster yet: it starts")
                 with pytest.raises(grpc.aio.AioRpcError, match="it starts") as refused:
                     await stub.Status(StatusRequest())
                 assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
                 answers.failure = ValueError("a node has no name")
                 with pytest.raises(grpc.aio.AioRpcError, match="a node has no name") as meant:
-                    await stub.Change(ChangeRequest())
+                    await stub.ChangeMembership(MemberChangeRequest())
                 assert meant.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-                too_long = ChangeRequest(remove="x" * GrpcLimits().message_bytes)
+                too_long = MemberChangeRequest(remove="x" * GrpcLimits().message_bytes)
                 with pytest.raises(grpc.aio.AioRpcError) as large:
-                    await stub.Change(too_long)
+                    await stub.ChangeMembership(too_long)
                 assert large.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         finally:
             await listener.stop()
@@ -78,8 +78,8 @@ def test_an_address_in_use_is_a_matter_of_configuration() -> None:
 def test_a_node_that_stays_alone_changes_nothing() -> None:
     async def play() -> None:
         operating = unjoined_admin()
-        reply = await operating.change(ChangeRequest(remove="n1"))
-        assert (reply.result, "--in-memory" in reply.text) == (ChangeReply.REFUSED, True)
+        reply = await operating.change(MemberChangeRequest(remove="n1"))
+        assert (reply.result, "--in-memory" in reply.message) == (MemberChangeResponse.REJECTED, True)
         with pytest.raises(Unavailable, match="this node is of no cluster yet: it starts"):
             await operating.status(members_only=False)
 

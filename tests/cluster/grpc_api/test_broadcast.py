@@ -1,4 +1,4 @@
-"""Gateways hear what is said at the node that they call, and it hears them (``Share``)."""
+"""Gateways hear what is said at the node that they call, and it hears them (``Broadcast``)."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -56,10 +56,10 @@ async def test_gateways_hear_each_other_and_the_node() -> None:
 
 @looped
 async def test_who_takes_nothing_loses_what_is_oldest() -> None:
-    spreading, written, takes = Broadcaster(None), list[pb.Said](), asyncio.Event()
+    spreading, written, takes = Broadcaster(None), list[pb.BroadcastBatch](), asyncio.Event()
     call = broadcast.ShareCall(spreading)
 
-    async def write(said: pb.Said) -> None:
+    async def write(said: pb.BroadcastBatch) -> None:
         await takes.wait()
         written.append(said)
 
@@ -69,7 +69,7 @@ async def test_who_takes_nothing_loses_what_is_oldest() -> None:
         call._hand_on([("a", b"%d" % number)])
     takes.set()
     await settle()
-    assert written[-1].words[0].words == b"%d" % (3 * broadcast.MOST_WAITING - 1)
+    assert written[-1].messages[0].payload == b"%d" % (3 * broadcast.MOST_WAITING - 1)
     call.end()
     await running
     assert spreading._subscribers == {}

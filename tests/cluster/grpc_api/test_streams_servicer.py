@@ -29,9 +29,9 @@ def test_the_life_of_a_stream() -> None:
             page = await it.read()
             assert list(page.bodies) == [b"one", b"two"]
             assert (page.offset, page.next_offset) == (START, last.next_offset)
-            assert (page.up_to_date, page.closed, page.behind_bytes) == (True, True, 0)
+            assert (page.up_to_date, page.closed, page.lag_bytes) == (True, True, 0)
             small = await it.read(offset="-1", max_bytes=1)
-            assert (list(small.bodies), small.next_offset, small.behind_bytes) == ([b"one"], first.next_offset, 3)
+            assert (list(small.bodies), small.next_offset, small.lag_bytes) == ([b"one"], first.next_offset, 3)
             assert (small.up_to_date, small.closed) == (False, False)
             assert list((await it.read(offset=first.next_offset)).bodies) == [b"two"]
             assert list((await it.read(offset="now")).bodies) == []
@@ -175,9 +175,11 @@ def test_bad_input_gets_a_precise_error(request_: Any, code: int, says: str) -> 
             assert status not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNKNOWN)
             if isinstance(request_, pb.AppendRequest):
                 assert list((await it.read()).bodies) == []
-                written = it.stub.Write(iter([pb.WriteRequests(requests=[pb.WriteRequest(number=7, append=request_)])]))
-                (reply,) = (await written.read()).replies
-                assert (reply.number, reply.error) == (7, error)
+                written = it.stub.Write(
+                    iter([pb.WriteRequestBatch(requests=[pb.WriteRequest(request_id=7, append=request_)])])
+                )
+                (reply,) = (await written.read()).responses
+                assert (reply.request_id, reply.error) == (7, error)
 
     run(play())
 
@@ -186,7 +188,7 @@ def test_a_node_that_is_of_no_cluster_yet_says_so() -> None:
     async def play() -> None:
         async with served(joined=False) as it:
             with pytest.raises(grpc.aio.AioRpcError, match="of no cluster yet"):
-                await it.stub.Nodes(pb.NodesRequest()).read()
+                await it.stub.WatchTopology(pb.TopologyRequest()).read()
             code, error = await error_of(it.create())
             assert (code, error.code) == (grpc.StatusCode.UNAVAILABLE, pb.Error.UNAVAILABLE)
             assert (error.retryable, error.maybe_applied) == (True, False)
@@ -259,14 +261,14 @@ def test_a_node_that_drains_sends_followers_and_writers_away_with_all_there_is()
             call = it.stub.Follow(pb.FollowRequest(path="s"))
             await pages(call, 1)
             writes = it.stub.Write()
-            await writes.write(pb.WriteRequests(requests=[append(1, b"1")]))
+            await writes.write(pb.WriteRequestBatch(requests=[append(1, b"1")]))
             await writes.read()
             assert await pages(call, 1) == [([b"1"], True, False)]
             it.calls.drain()
             assert (await error_of(call.read()))[1].code == pb.Error.UNAVAILABLE
-            assert (await writes.read()).ends
-            await writes.write(pb.WriteRequests(requests=[append(2, b"2")]))  # It did not know yet.
-            assert [each.number for each in (await writes.read()).replies] == [2]
+            assert (await writes.read()).draining
+            await writes.write(pb.WriteRequestBatch(requests=[append(2, b"2")]))  # It did not know yet.
+            assert [each.request_id for each in (await writes.read()).responses] == [2]
             await writes.done_writing()
             assert await writes.read() is grpc.aio.EOF
             late = it.stub.Follow(pb.FollowRequest(path="s"))
@@ -317,7 +319,7 @@ def test_many_small_appends_make_a_page_that_is_larger_than_its_data() -> None:
             call = it.stub.Write()
             for batch in range(110):
                 await call.write(
-                    pb.WriteRequests(requests=[append(500 * batch + each, b"x" * 20) for each in range(500)])
+                    pb.WriteRequestBatch(requests=[append(500 * batch + each, b"x" * 20) for each in range(500)])
                 )
             await replies(call, 55_000)
             assert len((await it.read()).bodies) > 50_000
@@ -330,7 +332,7 @@ def test_clients_are_told_which_nodes_there_are_and_who_leads_until_the_node_goe
         async with served() as it:
             group = it.world.driver.replica
             own = group.core.membership.nodes[0]
-            call = it.stub.Nodes(pb.NodesRequest())
+            call = it.stub.WatchTopology(pb.TopologyRequest())
             told = await call.read()
             assert (told.cluster, told.node, told.leader) == ("c-1", own, own)
             assert [(each.name, each.target) for each in told.nodes] == [(own, it.target)]

@@ -22,7 +22,7 @@ def test_one_message_of_very_many_requests_waits_for_its_reader() -> None:
     async def play() -> None:
         async with served() as it:
             call = it.stub.Write()
-            await call.write(pb.WriteRequests.FromString(b"\x0a\x00" * 200_000))
+            await call.write(pb.WriteRequestBatch.FromString(b"\x0a\x00" * 200_000))
             (writing,) = await one(it)
             most = 0
             for _ in range(2000):
@@ -32,8 +32,8 @@ def test_one_message_of_very_many_requests_waits_for_its_reader() -> None:
             found = 0
             while found < 200_000:
                 message = await call.read()
-                assert len(message.replies) <= MAX_REPLIES
-                found += len(message.replies)
+                assert len(message.responses) <= MAX_REPLIES
+                found += len(message.responses)
 
     run(play())
 
@@ -47,13 +47,13 @@ def test_writes_of_one_call_happen_in_their_order() -> None:
     async def play() -> None:
         async with served() as it:
             call = it.stub.Write()
-            create = pb.WriteRequest(number=1, create=pb.CreateRequest(path="s", content_type="text/plain"))
+            create = pb.WriteRequest(request_id=1, create=pb.CreateRequest(path="s", content_type="text/plain"))
             await call.write(
-                pb.WriteRequests(requests=[create, *(append(2 + each, b"%d;" % each) for each in range(250))])
+                pb.WriteRequestBatch(requests=[create, *(append(2 + each, b"%d;" % each) for each in range(250))])
             )
-            await call.write(pb.WriteRequests(requests=[append(300, b"x", "no"), pb.WriteRequest(number=301)]))
+            await call.write(pb.WriteRequestBatch(requests=[append(300, b"x", "no"), pb.WriteRequest(request_id=301)]))
             await call.write(
-                pb.WriteRequests(
+                pb.WriteRequestBatch(
                     requests=[append(302, b"y" * 290 * KIB), append(303, b"z"), append(304, b"", close=True)]
                 )
             )
@@ -67,8 +67,8 @@ def test_writes_of_one_call_happen_in_their_order() -> None:
             assert ends == sorted(ends)
             page = await it.read()
             assert b"".join(page.bodies) == b"".join(b"%d;" % each for each in range(250)) + b"y" * 290 * KIB + b"z"
-            delete = pb.WriteRequest(number=1, delete=pb.DeleteRequest(path="s"))
-            again = it.stub.Write(iter([pb.WriteRequests(requests=[delete, append(2, b"x")])]))
+            delete = pb.WriteRequest(request_id=1, delete=pb.DeleteRequest(path="s"))
+            again = it.stub.Write(iter([pb.WriteRequestBatch(requests=[delete, append(2, b"x")])]))
             last = await replies(again, 2)
             assert last[1].WhichOneof("result") == "delete"
             assert last[2].error.code == pb.Error.NOT_FOUND
@@ -85,7 +85,7 @@ def test_more_than_may_be_under_way_waits_and_what_is_refused_says_so(monkeypatc
             it.world.disk.hold = True
             call = it.stub.Write()
             for number in range(1, 4):
-                await call.write(pb.WriteRequests(requests=[append(10 * number + each, b".") for each in range(5)]))
+                await call.write(pb.WriteRequestBatch(requests=[append(10 * number + each, b".") for each in range(5)]))
             await until(lambda: it.world.driver.admission.waiting == 5)
             it.world.disk.release()
             got = await replies(call, 15)
@@ -105,7 +105,7 @@ def test_what_a_call_that_ends_has_not_answered_was_not_begun(monkeypatch: pytes
             await it.create()
             it.world.disk.hold = True
             call = it.stub.Write()
-            await call.write(pb.WriteRequests(requests=[append(1 + each, b".") for each in range(10)]))
+            await call.write(pb.WriteRequestBatch(requests=[append(1 + each, b".") for each in range(10)]))
             await until(lambda: it.world.driver.admission.waiting == 5)
             (writing,) = await one(it)
             writing.end()
@@ -113,8 +113,8 @@ def test_what_a_call_that_ends_has_not_answered_was_not_begun(monkeypatch: pytes
             it.world.disk.release()
             it.world.disk.hold = False
             answered = []
-            while isinstance(message := await call.read(), pb.WriteReplies):
-                answered += [each.number for each in message.replies]
+            while isinstance(message := await call.read(), pb.WriteResponseBatch):
+                answered += [each.request_id for each in message.responses]
             assert answered == [1, 2, 3, 4, 5]
             assert len((await it.read()).bodies) == len(answered)
 
@@ -127,12 +127,12 @@ def test_what_breaks_a_rule_is_told_so_also_when_that_is_found_later() -> None:
     async def play() -> None:
         late = Answer()
         door = SimpleNamespace(command=lambda caller, request: asyncio.sleep(0), begin=lambda command, trace: late)
-        sent: list[pb.WriteReplies] = []
+        sent: list[pb.WriteResponseBatch] = []
 
-        async def send(replies: pb.WriteReplies) -> None:
+        async def send(replies: pb.WriteResponseBatch) -> None:
             sent.append(replies)
 
-        coming = iter([pb.WriteRequests(requests=[append(1, b"x")]), grpc.aio.EOF])
+        coming = iter([pb.WriteRequestBatch(requests=[append(1, b"x")]), grpc.aio.EOF])
 
         async def read() -> object:
             return next(coming)
@@ -142,6 +142,6 @@ def test_what_breaks_a_rule_is_told_so_also_when_that_is_found_later() -> None:
         await until(lambda: writing._open == 1)
         late.tell(BadRequest("body", "is no event"))
         await running
-        assert [each.error.code for replies in sent for each in replies.replies] == [pb.Error.BAD_REQUEST]
+        assert [each.error.code for replies in sent for each in replies.responses] == [pb.Error.BAD_REQUEST]
 
     run(play())

@@ -26,7 +26,7 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport.peers import Handlers, Identity, Peers
 from durable_streams_cluster.transport.rpc_codec import Asked
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ReportReply
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 
 N1, N2, N3, N9 = (NodeId(name) for name in ("n1", "n2", "n3", "n9"))
 THREE = (Member(N1, 1, "127.0.0.1:1"), Member(N2, 2, "127.0.0.1:2"), Member(N3, 3, "127.0.0.1:3"))
@@ -103,12 +103,14 @@ class Contacts:
 
     def __init__(self) -> None:
         self.asked: list[tuple[str, Asked, str, bool]] = []
-        self.answer: ChangeReply | ConnectionError = ChangeReply(result=ChangeReply.DONE, text="there")
+        self.answer: MemberChangeResponse | ConnectionError = MemberChangeResponse(
+            result=MemberChangeResponse.DONE, message="there"
+        )
 
     async def introduce(self, address: str, said: Said) -> Said:
         raise ConnectionError(f"{address}: nobody")
 
-    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> ChangeReply:
+    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
         self.asked.append((address, wish, cluster, handed_on))
         if isinstance(self.answer, ConnectionError):
             raise self.answer
@@ -148,7 +150,7 @@ class Place:
     def dialed(self) -> dict[str, str]:
         return {node: str(address) for node, address in self.node.transport.addresses.items()}
 
-    async def change(self, wish: Asked, cluster: str = "c-1", *, handed_on: bool = False) -> ChangeReply:
+    async def change(self, wish: Asked, cluster: str = "c-1", *, handed_on: bool = False) -> MemberChangeResponse:
         return await self.node.change(wish, cluster, handed_on=handed_on)
 
 
@@ -166,7 +168,7 @@ async def place(leader: NodeId | None, stored: StoredIdentity = STORED, **initia
             persist=made.node.persist,
             client_address="",
             on_payload=lambda *_: None,
-            local_status=ReportReply,
+            local_status=NodeStatusResponse,
         )
         made.manager.resolve(manager)
         manager.start()

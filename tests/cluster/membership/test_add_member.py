@@ -10,7 +10,7 @@ from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.transport.rpc_codec import Asked, said_from_wire, said_to_wire
-from durable_streams_proto.v1.peer_pb2 import ChangeReply
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.support.virtual_time_node import settle, simulate
 
 N1 = Member(NodeId("n1"), 1, "a:4439")
@@ -23,7 +23,7 @@ class Nobody:
     async def introduce(self, address: str, said: Said) -> Said:
         raise ConnectionError(address)
 
-    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> ChangeReply:
+    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
         raise ConnectionError(f"{address}: no route")
 
 

@@ -11,7 +11,7 @@ from durable_streams_cluster.membership.discovery import rediscover_members
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.transport.handshake import Identity
 from durable_streams_cluster.transport.rpc_codec import Asked
-from durable_streams_proto.v1.peer_pb2 import ChangeReply
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.support.virtual_time_node import simulate
 
 N1, N2, N3 = (NodeId(f"n{number}") for number in range(1, 4))
@@ -48,7 +48,7 @@ class Contacts:
             raise ConnectionError(f"{address}: nobody listens")
         return self.listening[address]
 
-    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> ChangeReply:
+    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
         raise AssertionError(f"{address} is only to say who it is")
 
 

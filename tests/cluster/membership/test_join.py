@@ -16,7 +16,7 @@ from durable_streams_cluster.replica.bootstrap import Said, cluster_of
 from durable_streams_cluster.replica.conf_change import Join
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.transport.rpc_codec import Asked, members_to_wire, said_from_wire, said_to_wire
-from durable_streams_proto.v1.peer_pb2 import ChangeReply
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.support.virtual_time_node import simulate
 
 N1, N2, N3, N4 = (NodeId(f"n{number}") for number in range(1, 5))
@@ -34,8 +34,8 @@ class Net:
         """What each node said of itself, asking or answering."""
         self.asked: list[tuple[str, Asked, str]] = []
         """Changes: where, what, and of which cluster."""
-        self.leads: Callable[[str, Join], ChangeReply] = lambda address, join: ChangeReply(
-            result=ChangeReply.NO_LEADER, text="no leader"
+        self.leads: Callable[[str, Join], MemberChangeResponse] = lambda address, join: MemberChangeResponse(
+            result=MemberChangeResponse.NO_LEADER, message="no leader"
         )
 
     async def introduce(self, address: str, said: Said) -> Said:
@@ -46,7 +46,7 @@ class Net:
         self._at(address)
         return answer
 
-    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> ChangeReply:
+    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
         assert not handed_on
         self._at(address)
         self.asked.append((address, wish, cluster))
@@ -130,14 +130,14 @@ def three(net: Net) -> list[Node]:
     return [Node(net, name, number) for number, name in enumerate(INITIAL, 1)]
 
 
-def led_by(leader: Node, *members: Member) -> Callable[[str, Join], ChangeReply]:
+def led_by(leader: Node, *members: Member) -> Callable[[str, Join], MemberChangeResponse]:
     """The leader takes whoever asks, once."""
     known = {each.node: each for each in members or leader.disk.record}
 
-    def take(_: str, wish: Join) -> ChangeReply:
+    def take(_: str, wish: Join) -> MemberChangeResponse:
         known[wish.member.node] = wish.member
         members = members_to_wire(known.values())
-        return ChangeReply(result=ChangeReply.DONE, cluster=leader.disk.cluster, members=members)
+        return MemberChangeResponse(result=MemberChangeResponse.DONE, cluster=leader.disk.cluster, members=members)
 
     return take
 
@@ -257,7 +257,9 @@ def test_one_that_joins_asks_each_until_it_is_taken() -> None:
             await asyncio.sleep(10 * RETRY_S)
             assert joining.birth.waits_for == "cannot join by host:1: no leader"
             assert not joining.writes
-            net.leads = lambda address, wish: ChangeReply(result=ChangeReply.REFUSED, text="this directory was removed")
+            net.leads = lambda address, wish: MemberChangeResponse(
+                result=MemberChangeResponse.REJECTED, message="this directory was removed"
+            )
             await asyncio.sleep(10 * RETRY_S)
             assert joining.birth.waits_for == "cannot join by host:1: this directory was removed"
             assert not joining.birth.introduced(Said(N2, 2)).begun

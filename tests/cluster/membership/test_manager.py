@@ -21,7 +21,7 @@ from durable_streams_cluster.replica.conf_change import Join, Result
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.transport.peers import Identity
 from durable_streams_cluster.transport.rpc_codec import Transfer, members_from_wire
-from durable_streams_proto.v1.peer_pb2 import ChangeReply
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.cluster.membership.harness import N1, N2, N3, N9, STORED, THREE, Place, place
 from tests.cluster.transport.harness import run
 
@@ -84,7 +84,7 @@ def test_a_leader_sees_to_it_and_tells_who_belongs_then() -> None:
             await until(lambda: Remove(N3) in made.driver.wishes)
             made.driver.told[-1](Membership(THREE[:2], (3,)))
             reply = await asked
-            assert (reply.result, reply.cluster) == (ChangeReply.DONE, "c-1")
+            assert (reply.result, reply.cluster) == (MemberChangeResponse.DONE, "c-1")
             assert members_from_wire(reply.members) == THREE[:2]
             assert not made.contacts.asked
 
@@ -94,9 +94,9 @@ def test_a_leader_sees_to_it_and_tells_who_belongs_then() -> None:
 @pytest.mark.parametrize(
     ("result", "kind", "says"),
     [
-        (Objection.BEHIND, ChangeReply.REFUSED, "it has not caught up"),
-        (Objection.NOT_LEADER, ChangeReply.NO_LEADER, "this node does not lead"),
-        (None, ChangeReply.UNKNOWN, "it may yet happen"),
+        (Objection.BEHIND, MemberChangeResponse.REJECTED, "it has not caught up"),
+        (Objection.NOT_LEADER, MemberChangeResponse.NO_LEADER, "this node does not lead"),
+        (None, MemberChangeResponse.UNKNOWN, "it may yet happen"),
     ],
 )
 def test_what_a_leader_says_when_it_is_not_done(result: Result, kind: int, says: str) -> None:
@@ -107,7 +107,7 @@ def test_what_a_leader_says_when_it_is_not_done(result: Result, kind: int, says:
             made.driver.told[-1](result)
             reply = await asked
             assert reply.result == kind
-            assert says in reply.text
+            assert says in reply.message
 
     run(play())
 
@@ -118,7 +118,7 @@ def test_an_asker_that_leaves_or_is_told_to_ask_again_disturbs_nobody(monkeypatc
     async def play() -> None:
         async with place(N1) as made:
             reply = await made.change(Promote(N3))
-            assert (reply.result, "may yet happen" in reply.text) == (ChangeReply.UNKNOWN, True)
+            assert (reply.result, "may yet happen" in reply.message) == (MemberChangeResponse.UNKNOWN, True)
             monkeypatch.setattr(module, "CHANGE_TIMEOUT_S", 60)
             asked = asyncio.create_task(made.change(Promote(N2)))
             await until(lambda: Promote(N2) in made.driver.wishes)
@@ -135,11 +135,11 @@ def test_a_follower_hands_it_on_once_and_never_twice() -> None:
         async with place(N2) as made:
             for wish in (Remove(N3), Transfer("n3")):
                 made.contacts.asked.clear()
-                assert (await made.change(wish, "")).text == "there"
+                assert (await made.change(wish, "")).message == "there"
                 assert made.contacts.asked == [("127.0.0.1:2", wish, "c-1", True)]
                 made.contacts.asked.clear()
                 reply = await made.change(wish, handed_on=True)
-                assert (reply.result, made.contacts.asked) == (ChangeReply.NO_LEADER, [])
+                assert (reply.result, made.contacts.asked) == (MemberChangeResponse.NO_LEADER, [])
             assert not made.driver.wishes
             assert not made.driver.handed
 
@@ -151,7 +151,7 @@ def test_without_a_leader_the_asker_is_to_ask_again(leader: NodeId | None) -> No
     async def play() -> None:
         async with place(leader) as made:
             reply = await made.change(Remove(N3))
-            assert reply.result == ChangeReply.NO_LEADER
+            assert reply.result == MemberChangeResponse.NO_LEADER
             assert members_from_wire(reply.members) == THREE
             assert not made.contacts.asked
 
@@ -163,8 +163,8 @@ def test_a_leader_that_does_not_answer_may_have_done_it() -> None:
         async with place(N2) as made:
             made.contacts.answer = ConnectionError("127.0.0.1:2: gone")
             reply = await made.change(Remove(N3))
-            assert reply.result == ChangeReply.UNKNOWN
-            assert reply.text == "n2 leads, and does not answer: 127.0.0.1:2: gone"
+            assert reply.result == MemberChangeResponse.UNKNOWN
+            assert reply.message == "n2 leads, and does not answer: 127.0.0.1:2: gone"
 
     run(play())
 
@@ -173,8 +173,8 @@ def test_another_cluster_is_asked_for_nothing_here() -> None:
     async def play() -> None:
         async with place(N1) as made:
             reply = await made.change(Remove(N3), "c-2")
-            assert reply.result == ChangeReply.REFUSED
-            assert reply.text.startswith("this is cluster c-1, and not c-2. A node of that one joins on an empty")
+            assert reply.result == MemberChangeResponse.REJECTED
+            assert reply.message.startswith("this is cluster c-1, and not c-2. A node of that one joins on an empty")
             assert not made.driver.wishes or made.driver.wishes == [Readdress(N1, made.own)]
 
     run(play())
@@ -184,14 +184,14 @@ def test_a_node_of_no_cluster_says_so_and_who_it_is() -> None:
     async def play() -> None:
         made = Place(None, StoredIdentity(N1, 1))
         assert made.node.introduced(Said(N2, 2)) == Said(N1, 1), "also before it knows its own address"
-        assert (await made.change(Remove(N3))).result == ChangeReply.NO_LEADER
+        assert (await made.change(Remove(N3))).result == MemberChangeResponse.NO_LEADER
         await made.node.transport.start()
         try:
             waiting = asyncio.create_task(made.node.bootstrap_or_join(dict.fromkeys((N1, N2), "127.0.0.1:1"), ()))
             await until(lambda: made.node.waits_for == "waits for n2 to begin the cluster")
             reply = await made.change(Remove(N3))
-            assert reply.result == ChangeReply.NO_LEADER
-            assert reply.text == "this node is of no cluster yet; its /readyz says what it waits for"
+            assert reply.result == MemberChangeResponse.NO_LEADER
+            assert reply.message == "this node is of no cluster yet; its /readyz says what it waits for"
             waiting.cancel()
             await asyncio.wait([waiting])
         finally:
@@ -205,12 +205,12 @@ def test_who_waits_to_join_does_not_pass_on_what_it_was_told() -> None:
 
     async def play() -> None:
         made = Place(None, StoredIdentity(N1, 1))
-        made.contacts.answer = ChangeReply(result=ChangeReply.NO_LEADER, text="words of another")
+        made.contacts.answer = MemberChangeResponse(result=MemberChangeResponse.NO_LEADER, message="words of another")
         await made.node.transport.start()
         try:
             waiting = asyncio.create_task(made.node.bootstrap_or_join({}, ["127.0.0.1:1"]))
             await until(lambda: "words of another" in made.node.waits_for)
-            assert "words of another" not in (await made.change(Join(Member(N2, 2, "127.0.0.1:1")))).text
+            assert "words of another" not in (await made.change(Join(Member(N2, 2, "127.0.0.1:1")))).message
             waiting.cancel()
             await asyncio.wait([waiting])
         finally:
@@ -227,9 +227,9 @@ def test_another_may_be_let_to_lead(to: str, handed: NodeId | None, *, takes_ove
             made.driver.takes_over = takes_over
             reply = await made.change(Transfer(to))
             assert made.driver.handed == [handed]
-            assert reply.result == (ChangeReply.DONE if takes_over else ChangeReply.REFUSED)
+            assert reply.result == (MemberChangeResponse.DONE if takes_over else MemberChangeResponse.REJECTED)
             if not takes_over:
-                assert reply.text.startswith("n3 does not take over" if to else "nobody takes over")
+                assert reply.message.startswith("n3 does not take over" if to else "nobody takes over")
 
     run(play())
 

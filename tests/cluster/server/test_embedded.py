@@ -24,7 +24,7 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.server import embedded
 from durable_streams_proto.v1.admin_pb2 import StatusRequest
 from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ChangeRequest
+from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 from tests.cluster.transport.harness import run
 from tests.support import asgi
 from tests.support.asgi import Exchange
@@ -379,9 +379,9 @@ def test_a_listener_for_the_sdk_if_that_is_asked_for() -> None:
                 watch: Any = health.Watch(HealthCheckRequest())
                 assert (await watch.read()).status == HealthCheckResponse.SERVING
                 assert (await admin.Status(StatusRequest())).members[0].member.node == "n1"
-                refused = await admin.Change(ChangeRequest(remove="n1"))
-                assert (refused.result, refused.text) == (
-                    ChangeReply.REFUSED,
+                refused = await admin.ChangeMembership(MemberChangeRequest(remove="n1"))
+                assert (refused.result, refused.message) == (
+                    MemberChangeResponse.REJECTED,
                     "this node is part of another program, and stays alone",
                 )
                 assert node._run is not None

@@ -124,13 +124,15 @@ def test_over_http() -> None:
 async def test_what_is_under_way_counts() -> None:
     async with served(guard=knows()) as it:
         call = it.stub.Write(metadata=me())
-        await call.write(pb.WriteRequests(requests=[pb.WriteRequest(number=n, create=made(str(n))) for n in range(50)]))
+        await call.write(
+            pb.WriteRequestBatch(requests=[pb.WriteRequest(request_id=n, create=made(str(n))) for n in range(50)])
+        )
         answered = await replies(call, 50)
         assert sum(each.HasField("create") for each in answered.values()) == 2
         assert account(it) == Account(2, 0)
         refusals = {each.error.retry_after_ms for each in answered.values() if each.HasField("error")}
         assert refusals == {1_000}, "it is not known yet whether there is room"
-        again = [pb.WriteRequest(number=n, create=made(str(n % 2))) for n in range(50, 100)]
-        await call.write(pb.WriteRequests(requests=again))
+        again = [pb.WriteRequest(request_id=n, create=made(str(n % 2))) for n in range(50, 100)]
+        await call.write(pb.WriteRequestBatch(requests=again))
         assert all(each.HasField("create") for each in (await replies(call, 50)).values()), "these are there"
         call.cancel()

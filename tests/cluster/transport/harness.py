@@ -31,7 +31,7 @@ from durable_streams_cluster.transport.peers import (
     Peers,
 )
 from durable_streams_cluster.transport.rpc_codec import Asked
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, ReportReply
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 from tests.support.server_process import ROOT
 
 NOWHERE = Address("127.0.0.1", 1)
@@ -75,10 +75,10 @@ class NoQuestions:
     def introduced(self, said: Said) -> Said:
         raise ValueError("nobody answers here")
 
-    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> ChangeReply:
-        return ChangeReply(result=ChangeReply.NO_LEADER, text="nobody answers here")
+    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> MemberChangeResponse:
+        return MemberChangeResponse(result=MemberChangeResponse.NO_LEADER, message="nobody answers here")
 
-    def report(self, cluster: str) -> ReportReply:
+    def report(self, cluster: str) -> NodeStatusResponse:
         raise Unavailable("nobody answers here")
 
 

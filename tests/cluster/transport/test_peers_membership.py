@@ -25,7 +25,7 @@ from durable_streams_cluster.transport.handshake import Identity, Reason, Refuse
 from durable_streams_cluster.transport.peers import Kind
 from durable_streams_cluster.transport.rpc_client import PeerRpcClient
 from durable_streams_cluster.transport.rpc_codec import Asked, said_to_wire
-from durable_streams_proto.v1.peer_pb2 import ChangeReply, Introduction, ReportReply
+from durable_streams_proto.v1.peer_pb2 import BootstrapStatus, MemberChangeResponse, NodeStatusResponse
 from tests.cluster.transport.fake_peer import dial, greeting, read_frame
 from tests.cluster.transport.harness import NOWHERE, Node, connected, run, started
 
@@ -44,11 +44,11 @@ class Answers:
         self.heard.append(said)
         return self.said
 
-    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> ChangeReply:
+    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> MemberChangeResponse:
         self.changes.append((wish, cluster, handed_on))
-        return ChangeReply(result=ChangeReply.REFUSED, text="not today")
+        return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message="not today")
 
-    def report(self, cluster: str) -> ReportReply:
+    def report(self, cluster: str) -> NodeStatusResponse:
         raise RuntimeError("ours")
 
 
@@ -97,7 +97,7 @@ def test_one_of_no_cluster_refuses_streams_and_answers_questions() -> None:
             assert await contacts.introduce(str(one.address), other) == said
             assert answers.heard == [other]
             reply = await contacts.change(str(one.address), Remove(N2), "c1", handed_on=True)
-            assert (reply.text, answers.changes) == ("not today", [(Remove(N2), "c1", True)])
+            assert (reply.message, answers.changes) == ("not today", [(Remove(N2), "c1", True)])
             # Then it is of one.
             one.belong(two)
             await one.until(lambda: one.is_connected(two))
@@ -124,7 +124,7 @@ def test_questions_that_nobody_can_mean_are_refused() -> None:
         one = Node("n1", questions=Answers(Said(NodeId("n1"), 1)))
         async with started(one):
             for kind, body, why in (
-                (INTRODUCE, Introduction(node="n 1", incarnation=1).SerializeToString(), "a node has no name"),
+                (INTRODUCE, BootstrapStatus(node="n 1", instance_id=1).SerializeToString(), "a node has no name"),
                 (CHANGE, b"", "this build does not know what is asked for"),
                 (REPORT, b"\xff", "the question cannot be read"),
                 (REPORT, b"", "this node failed: RuntimeError"),

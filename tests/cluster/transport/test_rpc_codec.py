@@ -47,7 +47,7 @@ WISHES: st.SearchStrategy[Asked] = st.one_of(
 
 @given(SAID)
 def test_what_a_node_says_arrives(said: Said) -> None:
-    message = pb.Introduction.FromString(said_to_wire(said).SerializeToString())
+    message = pb.BootstrapStatus.FromString(said_to_wire(said).SerializeToString())
     assert said_from_wire(message) == said
 
 
@@ -58,10 +58,10 @@ def test_members_arrive(members: list[Member]) -> None:
 
 @given(WISHES, st.text(max_size=5), st.booleans())
 def test_what_is_asked_for_arrives(wish: Asked, cluster: str, handed_on: bool) -> None:
-    message = pb.ChangeRequest.FromString(wish_to_wire(wish, cluster, handed_on=handed_on).SerializeToString())
+    message = pb.MemberChangeRequest.FromString(wish_to_wire(wish, cluster, handed_on=handed_on).SerializeToString())
     arrived = wish_from_wire(message)
     assert (type(arrived), arrived) == (type(wish), wish)
-    assert (message.cluster, message.handed_on) == (cluster, handed_on)
+    assert (message.cluster, message.forwarded) == (cluster, handed_on)
 
 
 NO_NODES = ("", "-n1", ".", "n 1", "n\n1", "n\u00e9", "n" * 64)
@@ -69,44 +69,44 @@ NO_INCARNATIONS = (0, 2**63, 2**64 - 1)
 NO_ADDRESSES = ("", "host", ":1", "host:", "host:65536", "host:-1", "ho st:1", "::1:1", "[x]:1", "host:1\n", "1.2:1")
 
 
-def introduction(**changed: Any) -> pb.Introduction:
-    return pb.Introduction(**{"node": "n1", "incarnation": 1, **changed})
+def introduction(**changed: Any) -> pb.BootstrapStatus:
+    return pb.BootstrapStatus(**{"node": "n1", "instance_id": 1, **changed})
 
 
 def member(**changed: Any) -> pb.Member:
-    return pb.Member(**{"node": "n1", "incarnation": 1, "address": "host:1", **changed})
+    return pb.Member(**{"node": "n1", "instance_id": 1, "address": "host:1", **changed})
 
 
 MALFORMED_MEMBERS = [
     *(member(node=name) for name in NO_NODES),
-    *(member(incarnation=number) for number in NO_INCARNATIONS),
+    *(member(instance_id=number) for number in NO_INCARNATIONS),
     *(member(address=text) for text in NO_ADDRESSES),
     pb.Member(),
 ]
 MALFORMED_SAID = [
     *(introduction(node=name) for name in NO_NODES),
-    *(introduction(incarnation=number) for number in NO_INCARNATIONS),
+    *(introduction(instance_id=number) for number in NO_INCARNATIONS),
     *(introduction(cluster=text) for text in (" ", "c\n", "c" * 65, "\u00e9")),
-    *(introduction(record=[member(), each]) for each in MALFORMED_MEMBERS),
-    *(introduction(initial=[member(node=name)]) for name in NO_NODES),
-    *(introduction(initial=[member(address=text)]) for text in NO_ADDRESSES),
-    pb.Introduction(),
+    *(introduction(founding_members=[member(), each]) for each in MALFORMED_MEMBERS),
+    *(introduction(initial_members=[member(node=name)]) for name in NO_NODES),
+    *(introduction(initial_members=[member(address=text)]) for text in NO_ADDRESSES),
+    pb.BootstrapStatus(),
 ]
 MALFORMED_WISHES = [
-    pb.ChangeRequest(),
-    *(pb.ChangeRequest(join=each) for each in MALFORMED_MEMBERS),
-    *(pb.ChangeRequest(add=each) for each in MALFORMED_MEMBERS),
-    *(pb.ChangeRequest(promote=name) for name in NO_NODES),
-    *(pb.ChangeRequest(remove=name) for name in NO_NODES),
-    *(pb.ChangeRequest(transfer=name) for name in NO_NODES if name),
-    *(pb.ChangeRequest(readdress=pb.Readdress(node=name, address="host:1")) for name in NO_NODES),
-    *(pb.ChangeRequest(readdress=pb.Readdress(node="n1", address=text)) for text in NO_ADDRESSES),
+    pb.MemberChangeRequest(),
+    *(pb.MemberChangeRequest(join=each) for each in MALFORMED_MEMBERS),
+    *(pb.MemberChangeRequest(add=each) for each in MALFORMED_MEMBERS),
+    *(pb.MemberChangeRequest(promote=name) for name in NO_NODES),
+    *(pb.MemberChangeRequest(remove=name) for name in NO_NODES),
+    *(pb.MemberChangeRequest(transfer=name) for name in NO_NODES if name),
+    *(pb.MemberChangeRequest(update=pb.MemberUpdate(node=name, address="host:1")) for name in NO_NODES),
+    *(pb.MemberChangeRequest(update=pb.MemberUpdate(node="n1", address=text)) for text in NO_ADDRESSES),
 ]
 
 
 def test_what_the_malformed_are_made_from_is_lawful() -> None:
-    assert said_from_wire(introduction(record=[member()], initial=[member()])).record
-    assert wish_from_wire(pb.ChangeRequest(join=member())) == Join(Member(NodeId("n1"), 1, "host:1", voter=False))
+    assert said_from_wire(introduction(founding_members=[member()], initial_members=[member()])).record
+    assert wish_from_wire(pb.MemberChangeRequest(join=member())) == Join(Member(NodeId("n1"), 1, "host:1", voter=False))
 
 
 @pytest.mark.parametrize(

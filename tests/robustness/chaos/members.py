@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping
 
 from durable_streams_client.admin.client import Admin, AdminError
-from durable_streams_proto.v1.admin_pb2 import StatusReply
+from durable_streams_proto.v1.admin_pb2 import StatusResponse
 from tests.robustness.chaos.cluster import START_LIMIT, Cluster, Node
 from tests.support.server_process import LOOPBACK, clean_environment
 
@@ -66,13 +66,13 @@ async def ready(node: Node, limit: float = START_LIMIT) -> None:
     await asyncio.to_thread(node.process.wait_ready, limit)
 
 
-async def status(cluster: Cluster, *, members_only: bool = False) -> StatusReply | None:
+async def status(cluster: Cluster, *, members_only: bool = False) -> StatusResponse | None:
     """As operators see it; None while nobody leads, or nobody answers."""
     try:
         reply = await Admin(_targets(cluster), ASK_S).status(members_only=members_only)
     except AdminError:
         return None
-    return reply if reply.current else None
+    return reply if reply.leader_confirmed else None
 
 
 async def members(cluster: Cluster) -> Mapping[str, bool]:
@@ -106,7 +106,7 @@ async def settled(cluster: Cluster, limit: float = CHANGE_LIMIT) -> None:
         raise AssertionError(f"not all of {', '.join(wanted)} are well, or others are there, too: {found}") from None
 
 
-def _troubles(reply: StatusReply | None) -> dict[str, str]:
+def _troubles(reply: StatusResponse | None) -> dict[str, str]:
     """What each member lacks; nothing of those that lack nothing."""
     if reply is None:
         return {}

@@ -18,7 +18,7 @@ class StoredFile:
     sha256: str
     """In hexadecimal; it is stored under that name."""
     mark: str
-    """See ``CopiedFile`` in admin.proto."""
+    """See ``CheckpointFile`` in admin.proto."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from typing import IO, NamedTuple, Protocol
 
 from durable_streams_client.admin.backup.manifest import Manifest, StoredFile, known, parse
 from durable_streams_client.admin.backup.repository import CHUNK_BYTES, Content, Place, PlaceError
-from durable_streams_proto.v1.admin_pb2 import CopiedFile, CopyReply
+from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
 BACKUPS, FILES, RUNNING, TIDY, RESTORE = "backups", "files", "running", "tidy", "restore"
 HELD_BYTES = 32 * 1024 * 1024
@@ -34,7 +34,7 @@ Moved = Callable[[int, int], None]
 class Copy(Protocol):
     """What a node gives (``Admin.copy``)."""
 
-    made: CopyReply.Made
+    made: CheckpointManifest
 
     def pieces(self, wanted: Sequence[int]) -> AsyncIterator[bytes]:
         """Of these files, one after the other; to be called once."""
@@ -143,8 +143,8 @@ async def take(copy: Copy, place: Place, began: datetime, moved: Moved, rate: in
     id_ = f"{began:{_TIME}}-{made.index}-{made.cluster.removeprefix('c-')[:8]}"
     before = (await asyncio.to_thread(listed, place)).backups
     there = set(await asyncio.to_thread(place.names, FILES))
-    stored = {key: sha256 for key, sha256 in known(before, str(made.incarnation)).items() if sha256 in there}
-    hashes = [stored.get((each.path, each.size, each.mark)) if each.mark else None for each in made.files]
+    stored = {key: sha256 for key, sha256 in known(before, str(made.instance_id)).items() if sha256 in there}
+    hashes = [stored.get((each.path, each.size, each.content_id)) if each.content_id else None for each in made.files]
     wanted = [number for number, sha256 in enumerate(hashes) if sha256 is None]
     total = sum(made.files[number].size for number in wanted)
     pieces = _paced(copy.pieces(wanted), rate, lambda count: moved(count, total))
@@ -153,7 +153,7 @@ async def take(copy: Copy, place: Place, began: datetime, moved: Moved, rate: in
     if not {sha256 for sha256 in hashes if sha256} <= {*await asyncio.to_thread(place.names, FILES)}:
         raise PlaceError("what was stored is gone: somebody did away with it. Next step: make the backup again")
     files = tuple(
-        StoredFile(each.path, each.size, sha256 or "", each.mark)
+        StoredFile(each.path, each.size, sha256 or "", each.content_id)
         for each, sha256 in zip(made.files, hashes, strict=True)
     )
     manifest = Manifest(
@@ -161,7 +161,7 @@ async def take(copy: Copy, place: Place, began: datetime, moved: Moved, rate: in
         taken_at=f"{began:%Y-%m-%dT%H:%M:%SZ}",
         cluster=made.cluster,
         node=made.node,
-        incarnation=str(made.incarnation),
+        incarnation=str(made.instance_id),
         term=made.term,
         index=made.index,
         version=made.version,
@@ -180,7 +180,7 @@ async def _paced(pieces: AsyncIterator[bytes], rate: int | None, moved: Callable
         yield piece
 
 
-async def _store(file: CopiedFile, pieces: AsyncIterator[bytes], place: Place, there: set[str]) -> str:
+async def _store(file: CheckpointFile, pieces: AsyncIterator[bytes], place: Place, there: set[str]) -> str:
     """Take in one file, and store it by its SHA-256, unless it is there."""
     digest, left = hashlib.sha256(), file.size
     with SpooledTemporaryFile(HELD_BYTES) as held:

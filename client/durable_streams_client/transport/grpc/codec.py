@@ -51,15 +51,15 @@ def write(
     """To protobuf, as one of many."""
     match request:
         case types.AppendRequest():
-            return pb.WriteRequest(number=number, append=append(request), traceparent=traceparent)
+            return pb.WriteRequest(request_id=number, append=append(request), traceparent=traceparent)
         case types.CreateRequest():
-            return pb.WriteRequest(number=number, create=create(request), traceparent=traceparent)
+            return pb.WriteRequest(request_id=number, create=create(request), traceparent=traceparent)
         case types.DeleteRequest():
             deletion = pb.DeleteRequest(path=request.path)
-            return pb.WriteRequest(number=number, delete=deletion, traceparent=traceparent)
+            return pb.WriteRequest(request_id=number, delete=deletion, traceparent=traceparent)
 
 
-def written(reply: pb.WriteReply) -> Written:
+def written(reply: pb.WriteResponse) -> Written:
     """What became of one of many."""
     match reply.WhichOneof("result"):
         case "append":
@@ -81,7 +81,7 @@ def written(reply: pb.WriteReply) -> Written:
             return errors.OutcomeUnknownError("the server's answer is of a newer kind: update this client")
 
 
-def created(reply: pb.CreateReply) -> types.CreateResult:
+def created(reply: pb.CreateResponse) -> types.CreateResult:
     """From protobuf."""
     return types.CreateResult(
         reply.existed,
@@ -93,7 +93,7 @@ def created(reply: pb.CreateReply) -> types.CreateResult:
     )
 
 
-def head(reply: pb.HeadReply) -> types.HeadResult:
+def head(reply: pb.HeadResponse) -> types.HeadResult:
     """From protobuf."""
     return types.HeadResult(
         reply.content_type,
@@ -105,7 +105,7 @@ def head(reply: pb.HeadReply) -> types.HeadResult:
     )
 
 
-def listed(reply: pb.ListReply) -> list[types.ListedStream]:
+def listed(reply: pb.ListResponse) -> list[types.ListedStream]:
     """From protobuf."""
     return [
         types.ListedStream(
@@ -130,14 +130,14 @@ def page(found: pb.Page) -> types.Page:
         found.up_to_date,
         found.closed,
         found.content_type,
-        found.behind_bytes,
-        found.stream,
+        found.lag_bytes,
+        found.stream_id,
         found.ttl_s if found.HasField("ttl_s") else None,
         found.expires_at_ms if found.HasField("expires_at_ms") else None,
         found.after_cr,
-        tuple(found.eras),
+        tuple(found.generation_starts),
         found.compacted_bytes,
-        tuple(found.ends),
+        tuple(found.end_positions),
     )
 
 
@@ -157,7 +157,7 @@ _ERRORS: Mapping["pb.Error.Code.ValueType", _Make] = {
     pb.Error.SEQUENCE_REGRESSION: lambda e: errors.SeqConflictError(e.message, e.stream_seq),
     pb.Error.OFFSET_MISMATCH: lambda e: errors.OffsetMismatchError(e.message, e.offset),
     pb.Error.STREAM_FULL: lambda e: errors.StreamFullError(e.message, e.max_bytes),
-    pb.Error.TOO_MANY_PRODUCERS: lambda e: errors.TooManyProducersError(e.message, e.most),
+    pb.Error.TOO_MANY_PRODUCERS: lambda e: errors.TooManyProducersError(e.message, e.max_producers),
     pb.Error.PRODUCER_FENCED: lambda e: errors.ProducerFencedError(e.message, e.epoch),
     pb.Error.SEQUENCE_GAP: lambda e: errors.SequenceGapError(e.message, e.expected_seq, e.received_seq, e.epoch),
     pb.Error.SOURCE_NOT_FOUND: lambda e: errors.ForkSourceError(e.message, "source_not_found"),

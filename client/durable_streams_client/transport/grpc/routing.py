@@ -106,7 +106,7 @@ class NodeDiscovery:
         """When each target was asked who it is."""
         self._asking: dict[str, asyncio.Task[None]] = {}
         """By target."""
-        self._last: pb.NodesReply | None = None
+        self._last: pb.TopologyResponse | None = None
         self._running: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -133,7 +133,7 @@ class NodeDiscovery:
             except UnavailableError:
                 await asyncio.sleep(backoff.wait_s())
                 continue
-            call = self._stub(target).Nodes(pb.NodesRequest(), metadata=metadata)
+            call = self._stub(target).WatchTopology(pb.TopologyRequest(), metadata=metadata)
             try:
                 async for reply in call:
                     backoff.reset()
@@ -147,7 +147,7 @@ class NodeDiscovery:
                 call.cancel()
             await asyncio.sleep(backoff.wait_s())
 
-    def _told(self, target: str, reply: pb.NodesReply) -> None:
+    def _told(self, target: str, reply: pb.TopologyResponse) -> None:
         """A node that is believed says who there is."""
         self._cluster = self._cluster or reply.cluster
         if reply.cluster != self._cluster:
@@ -168,7 +168,7 @@ class NodeDiscovery:
         known = self._targets.get(node.name)
         return known != node.target and known not in self._named
 
-    def _believe(self, target: str, reply: pb.NodesReply) -> None:
+    def _believe(self, target: str, reply: pb.TopologyResponse) -> None:
         known = self._targets.get(reply.node)
         if known not in self._named or target in self._named:
             self._targets[reply.node] = target
@@ -180,7 +180,7 @@ class NodeDiscovery:
             self._on_leader(leader)
         self._routes.leader = leader
 
-    def _probe(self, target: str, topology: pb.NodesReply) -> None:
+    def _probe(self, target: str, topology: pb.TopologyResponse) -> None:
         now = asyncio.get_running_loop().time()
         self._asked = {each: asked_s for each, asked_s in self._asked.items() if now - asked_s < PROBE_INTERVAL_S}
         if target in self._asked or len(self._asked) >= MAX_PROBES:
@@ -190,11 +190,11 @@ class NodeDiscovery:
             self._identify(target, topology), name="durable-streams-node"
         )
 
-    async def _identify(self, target: str, topology: pb.NodesReply) -> None:
+    async def _identify(self, target: str, topology: pb.TopologyResponse) -> None:
         """Check which node responds at a target, and use the target if it is the advertised one."""
         reply: object = None
         try:
-            call = self._stub(target).Nodes(pb.NodesRequest(), metadata=self._metadata())
+            call = self._stub(target).WatchTopology(pb.TopologyRequest(), metadata=self._metadata())
             try:
                 async with asyncio.timeout(PROBE_TIMEOUT_S):
                     reply = await call.read()
@@ -205,7 +205,7 @@ class NodeDiscovery:
         finally:
             del self._asking[target]
         topology = self._last or topology  # A newer one may have arrived during the call.
-        if isinstance(reply, pb.NodesReply) and reply.cluster == self._cluster:
+        if isinstance(reply, pb.TopologyResponse) and reply.cluster == self._cluster:
             expected = {node.target: node.name for node in topology.nodes}
             if target in self._named or expected.get(target) == reply.node:
                 self._believe(target, reply)

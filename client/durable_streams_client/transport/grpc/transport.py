@@ -152,20 +152,24 @@ class GrpcTransport:
             call.cancel()
 
     async def share(self, said: AsyncIterator[Said]) -> AsyncGenerator[Said, None]:
-        """For gateways: what is said beside the log (``Share``), until the node ends it or cannot be reached."""
+        """For gateways: what is said beside the log (``Broadcast``), until the node ends it or cannot be reached."""
         target = self._routes.choose(_now())
-        call = self._stub(target).Share(metadata=self._metadata())
+        call = self._stub(target).Broadcast(metadata=self._metadata())
 
         async def tell() -> None:
             async for each in said:
-                await call.write(pb.Said(words=[pb.Words(where=where, words=words) for where, words in each]))
+                await call.write(
+                    pb.BroadcastBatch(
+                        messages=[pb.BroadcastMessage(topic=where, payload=words) for where, words in each]
+                    )
+                )
 
         telling = asyncio.create_task(tell())  # Given the iterator, the library goes on to read it after the call.
         telling.add_done_callback(lambda done: done.cancelled() or done.exception())  # The call says why.
         try:
             async for heard in call:
                 self._routes.worked(target)
-                yield [(each.where, each.words) for each in heard.words]
+                yield [(each.topic, each.payload) for each in heard.messages]
         except grpc.aio.AioRpcError as error:
             raise self._failure(target, error) from None
         finally:

@@ -188,8 +188,8 @@ class Writer:
         self._give_up(operation, why, errors.UnavailableError)
         self._leave_if_done()
 
-    def _answered(self, reply: pb.WriteReply) -> None:
-        operation = self._open.get(reply.number)
+    def _answered(self, reply: pb.WriteResponse) -> None:
+        operation = self._open.get(reply.request_id)
         if operation is None:
             return
         operation.in_flight = False
@@ -319,11 +319,11 @@ class Writer:
     async def _read_all(self, call: Any) -> None:
         """Return when the node has no more to say. Raises AioRpcError."""
         now = asyncio.get_running_loop().time
-        while isinstance(replies := await call.read(), pb.WriteReplies):
+        while isinstance(replies := await call.read(), pb.WriteResponseBatch):
             self._answered_s, self._silent_s = now(), 0.0
-            for reply in replies.replies:
+            for reply in replies.responses:
                 self._answered(reply)
-            if replies.ends:
+            if replies.draining:
                 self._leaves = self._moves = True
             self._leave_if_done()
 
@@ -336,7 +336,7 @@ class Writer:
                     self._wake.clear()
                     await self._wake.wait()
                 elif batch := self._batch(now()):
-                    await call.write(pb.WriteRequests(requests=batch))
+                    await call.write(pb.WriteRequestBatch(requests=batch))
         await asyncio.sleep(CONNECT_S)
 
     def _batch(self, now_s: float) -> list[pb.WriteRequest]:

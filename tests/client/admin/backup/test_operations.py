@@ -16,7 +16,7 @@ from durable_streams_client.admin.backup.manifest import Manifest
 from durable_streams_client.admin.backup.repository import Folder, PlaceError
 from durable_streams_client.admin.client import AdminError
 from durable_streams_client.cli import main as cli
-from durable_streams_proto.v1.admin_pb2 import CopiedFile, CopyReply
+from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
 NOW = datetime(2026, 12, 20, tzinfo=UTC)
 PIECE = 3
@@ -30,10 +30,10 @@ class Node:
         self.asked: list[str] = []
         self.breaks_after = 1 << 30
         listed = [
-            CopiedFile(path=name.replace("_", "."), size=len(text), mark="m" if name.endswith("sst") else "")
+            CheckpointFile(path=name.replace("_", "."), size=len(text), content_id="m" if name.endswith("sst") else "")
             for name, text in files.items()
         ]
-        self.made = CopyReply.Made(cluster="c", node="n1", incarnation=incarnation, index=index, files=listed)
+        self.made = CheckpointManifest(cluster="c", node="n1", instance_id=incarnation, index=index, files=listed)
 
     async def pieces(self, wanted: Sequence[int]) -> AsyncIterator[bytes]:
         self.asked = [self.made.files[number].path for number in wanted]

@@ -20,9 +20,9 @@ from tests.client.fake_transport import settle
 from tests.support.virtual_time_node import simulate
 
 
-def told(by: str, leader: str = "", cluster: str = "c-1", **targets: str) -> pb.NodesReply:
+def told(by: str, leader: str = "", cluster: str = "c-1", **targets: str) -> pb.TopologyResponse:
     nodes = [pb.Node(name=name, target=target) for name, target in targets.items()]
-    return pb.NodesReply(cluster=cluster, node=by, nodes=nodes, leader=leader)
+    return pb.TopologyResponse(cluster=cluster, node=by, nodes=nodes, leader=leader)
 
 
 class Call:
@@ -53,7 +53,7 @@ class World:
     """What is at each target: what it says first, when somebody asks there."""
 
     def __init__(self, *named: str) -> None:
-        self.first: dict[str, pb.NodesReply | grpc.StatusCode] = {}
+        self.first: dict[str, pb.TopologyResponse | grpc.StatusCode] = {}
         self.calls: list[Call] = []
         self.leaders: list[str] = []
         self.routes = Routes(named)
@@ -62,7 +62,7 @@ class World:
     def _stub(self, target: str) -> Any:
         class Stub:
             @staticmethod
-            def Nodes(request: object, metadata: object) -> Call:  # noqa: N802
+            def WatchTopology(request: object, metadata: object) -> Call:  # noqa: N802
                 call = Call(target)
                 if (first := self.first.get(target)) is not None:
                     call.says.put_nowait(first)

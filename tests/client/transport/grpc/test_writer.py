@@ -33,10 +33,10 @@ def test_what_is_written_at_once_leaves_together_and_replies_come_in_any_order()
         await settle()
         create, delete = call.got[-2:]
         replies = [
-            pb.WriteReply(number=create.number, create=pb.CreateReply(content_type="x/y", ttl_s=7)),
-            pb.WriteReply(number=delete.number, delete=pb.DeleteReply(soft=True)),
+            pb.WriteResponse(request_id=create.request_id, create=pb.CreateResponse(content_type="x/y", ttl_s=7)),
+            pb.WriteResponse(request_id=delete.request_id, delete=pb.DeleteResponse(soft=True)),
         ]
-        call._replies.put_nowait(pb.WriteReplies(replies=replies))
+        call._replies.put_nowait(pb.WriteResponseBatch(responses=replies))
         assert ((await made).content_type, made.result().ttl_s, await gone) == ("x/y", 7, True)
 
     play(script)
@@ -112,7 +112,7 @@ def test_of_a_create_that_was_sent_twice_nobody_knows_who_made_the_stream() -> N
         made = nodes.writer.send(CreateRequest("t", "text/plain", body=b"mine"), 30)
         await settle()
         nodes.calls[0].break_off()
-        (await nodes.next_call()).answer(b"", create=pb.CreateReply(existed=True, content_type="text/plain"))
+        (await nodes.next_call()).answer(b"", create=pb.CreateResponse(existed=True, content_type="text/plain"))
         found = await made
         assert (found.existed, found.resent) == (True, True)
 

@@ -43,8 +43,8 @@ def test_what_makes_room_does_not_wait_for_what_wants_some() -> None:
         await settle()
         gone = nodes.writer.send(DeleteRequest("t"), 30)
         await settle()
-        reply = pb.WriteReply(number=call.got[-1].number, delete=pb.DeleteReply())
-        call._replies.put_nowait(pb.WriteReplies(replies=[reply]))
+        reply = pb.WriteResponse(request_id=call.got[-1].request_id, delete=pb.DeleteResponse())
+        call._replies.put_nowait(pb.WriteResponseBatch(responses=[reply]))
         assert await gone is False
         await asyncio.sleep(20)
         call.store(b"1")
