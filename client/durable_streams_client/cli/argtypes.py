@@ -13,7 +13,7 @@ def targets(given: str) -> list[str]:
     """Parse a comma-separated list of gRPC addresses."""
     found = [each.strip() for each in given.split(",") if each.strip()]
     if not found:
-        raise argparse.ArgumentTypeError("names no node: write HOST:PORT of its --grpc listener")
+        raise argparse.ArgumentTypeError("no address given: expected HOST:PORT of a node's --grpc listener")
     return [address(each, "of a node's --grpc listener") for each in found]
 
 
@@ -37,14 +37,14 @@ def seconds(given: str) -> float:
     with contextlib.suppress(ValueError):
         if value := parse_seconds(given):
             return value
-    raise argparse.ArgumentTypeError(f"{given!r} is not a time: write 500ms, 30s, 2m, 12h or 7d")
+    raise argparse.ArgumentTypeError(f"{given!r} is not a valid duration (examples: 500ms, 30s, 2m, 12h, 7d)")
 
 
 def size(given: str) -> int:
     """Parse a positive size into bytes."""
     with contextlib.suppress(ValueError):
         return parse_size(given)
-    raise argparse.ArgumentTypeError(f"{given!r} is not a size: write bytes, or 50MiB, 1GB and so on")
+    raise argparse.ArgumentTypeError(f"{given!r} is not a valid size (examples: 4096, 50MiB, 1GB)")
 
 
 def whole_seconds(given: str) -> int:
@@ -62,27 +62,29 @@ def unix_ms(given: str) -> int:
     except ValueError:
         moment = None
     if moment is None or moment.tzinfo is None:
-        raise argparse.ArgumentTypeError(f"{given!r} is not a time with its zone: write 2030-01-01T00:00:00Z")
+        raise argparse.ArgumentTypeError(
+            f"{given!r} is not a timestamp with a time zone (example: 2030-01-01T00:00:00Z)"
+        )
     found = round(moment.timestamp() * 1000)
     if not 0 <= found < 253_402_300_800_000:
-        raise argparse.ArgumentTypeError(f"{given!r} is not a time from 1970 to 9999")
+        raise argparse.ArgumentTypeError(f"{given!r} is out of range: the year must be from 1970 to 9999")
     return found
 
 
 def count(given: str) -> int:
     """Parse a positive integer."""
     if not re.fullmatch(r"[0-9]{1,9}", given) or int(given) == 0:
-        raise argparse.ArgumentTypeError(f"{given!r} is not a number from 1 on")
+        raise argparse.ArgumentTypeError(f"{given!r} is not a positive integer")
     return int(given)
 
 
 def up_to(most: int) -> Callable[[str], int]:
-    """Return a parser of integers from 1 to ``most``."""
+    """Return a parser of integers from 1 to ``most``, inclusive."""
 
     def number(given: str) -> int:
         found = count(given)
         if found > most:
-            raise argparse.ArgumentTypeError(f"{given!r} is more than {most}")
+            raise argparse.ArgumentTypeError(f"{given!r} exceeds the maximum of {most}")
         return found
 
     return number

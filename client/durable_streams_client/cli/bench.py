@@ -32,10 +32,10 @@ PHASES: Mapping[str, str] = {
 }
 """The phases, in the order in which they run."""
 PHASE_MIB = 256
-"""The most that one phase appends, unless a single record is larger."""
+"""The maximum amount of data that one phase appends, in MiB, unless a single record is larger."""
 MAX_CONCURRENCY = 10_000
 STREAM_TTL_S = 3600
-"""Cleans up a stream that could not be deleted."""
+"""The idle TTL of the benchmark's streams. It cleans up any stream that could not be deleted."""
 DELETE_TIMEOUT_S = 10.0
 PROGRESS_INTERVAL_S = 0.2
 
@@ -45,7 +45,7 @@ Run a quick benchmark. IT WRITES TO THE CLUSTER as fast as the cluster allows: e
 --count records or {PHASE_MIB} MiB. It uses its own streams, PATH/bench-RANDOM/PHASE, and deletes them at the end, even
 after an interrupt or a failure. A stream that cannot be deleted is reported, and expires an hour after its last use.
 """
-_PHASES = "\n".join(f"  {name:<8} {what}" for name, what in PHASES.items())
+_PHASES = "\n".join(f"  {name:<8} {summary}" for name, summary in PHASES.items())
 _EPILOG = f"""\
 phases, in this order:
 {_PHASES}
@@ -93,30 +93,30 @@ def _configure(parser: CommandParser) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """One phase."""
+    """The measurements of one benchmark phase."""
 
     phase: str
     records: int
     size: int
-    """Bytes of each record."""
+    """The size of each record, in bytes."""
     seconds: float
-    """From the first one begun to the last one done."""
+    """The time from the start of the first operation to the end of the last."""
     latencies_s: Sequence[float] = ()
-    """Of each record, in seconds; empty where none is measured."""
+    """The latency of each record, in seconds. Empty if the phase does not measure latency."""
 
     @property
     def records_per_s(self) -> float:
-        """Records a second; 0 when it took no time that the clock could tell."""
+        """The throughput in records per second, or 0 if the elapsed time is below the clock's resolution."""
         return self.records / self.seconds if self.seconds else 0.0
 
     @property
     def megabytes_per_s(self) -> float:
-        """Millions of bytes a second, as ``records_per_s``."""
+        """The throughput in megabytes (10^6 bytes) per second."""
         return self.records_per_s * self.size / 1e6
 
     @property
     def milliseconds(self) -> tuple[float, float, float] | None:
-        """The latency that half of the records had at most, that 99 % had, and the longest; None: none is measured."""
+        """The p50, p99 and maximum latency in milliseconds, or None if the phase does not measure latency."""
         if not self.latencies_s:
             return None
         ordered = sorted(self.latencies_s)
@@ -124,24 +124,22 @@ class Measured:
 
 
 def percentile(ordered: Sequence[float], percent: int) -> float:
-    """Return the least of the values that ``percent`` (1 to 100) of them do not exceed.
-
-    It is one that was measured: none is made up between two.
+    """Return the nearest-rank percentile. The result is always one of the values, never an interpolation.
 
     Args:
-        ordered: the values from the least on, at least one.
-        percent: a whole number, so that no fraction is rounded to the next place.
+        ordered: At least one value, in ascending order.
+        percent: From 1 to 100. It is an integer so that floating-point error cannot shift the rank.
     """
     return ordered[-(-percent * len(ordered) // 100) - 1]
 
 
 def as_text(measured: Sequence[Measured]) -> str:
-    """Return a head and a row for each phase, each with its line end."""
+    """Format the results as a table with one row per phase."""
     return "".join(f"{line}\n" for line in table([_HEAD, *map(_row, measured)]))
 
 
 def as_json(about: Mapping[str, object], measured: Sequence[Measured]) -> str:
-    """Return the same for programs, in one line: what was asked for, and ``phases``, with null for no latency."""
+    """Format the benchmark's parameters and results as one line of JSON."""
     return json.dumps({**about, "phases": [*map(_fields, measured)]}, ensure_ascii=False) + "\n"
 
 
@@ -182,7 +180,7 @@ async def _bench(client: Client, options: argparse.Namespace) -> int:
 
 
 class _Streams:
-    """Those that this run makes: under a name that nobody else has, so that nothing of others is deleted."""
+    """The temporary streams of one run. They share a random prefix, so cleanup cannot delete other streams."""
 
     def __init__(self, client: Client, path: str) -> None:
         self._client = client
@@ -190,10 +188,10 @@ class _Streams:
         self._made: dict[str, Stream] = {}
 
     async def get(self, name: str) -> tuple[Stream, bool]:
-        """The stream of this name, and whether it was made now."""
+        """Return the named stream, creating it if necessary, and whether this call created it."""
         if name in self._made:
             return self._made[name], False
-        # Kept first: a create that is interrupted may have happened.
+        # Record the stream first, because an interrupted create may still take effect.
         made = self._made[name] = self._client.stream(f"{self._prefix}/{name}", content_type="application/octet-stream")
         try:
             await made.create(ttl_s=STREAM_TTL_S)
@@ -204,23 +202,23 @@ class _Streams:
         return made, True
 
     async def delete(self) -> bool:
-        """Delete all of them; whether none is left. Says on standard error which are."""
+        """Delete all streams and return whether that succeeded. Print a warning for each failure."""
         return all(await asyncio.gather(*map(self._delete, self._made.values())))
 
     async def _delete(self, stream: Stream) -> bool:
         try:
             await stream.delete(timeout_s=DELETE_TIMEOUT_S)
         except errors.StreamNotFoundError:
-            pass  # What was to make it failed.
+            pass  # The create did not take effect.
         except errors.DurableStreamError as error:
-            said = f"{stream.path} is left behind, for an hour after its last use: {error}"
+            said = f"cannot delete {stream.path}, which will expire an hour after its last use: {error}"
             sys.stderr.write(f"durable-streams: warning: {printable(said)}\n")
             return False
         return True
 
 
 class _Phase:
-    """One phase: it goes on for as long, and for as many records, as was asked for."""
+    """One benchmark phase. It runs until it reaches the time limit or the record limit."""
 
     def __init__(self, options: argparse.Namespace, phase: str) -> None:
         self._options = options
@@ -231,8 +229,8 @@ class _Phase:
         self._latencies_s: list[float] = []
 
     async def measure(self, streams: _Streams) -> Measured:
-        """Run it. Raises DurableStreamError."""
-        # What produce wrote is what is read.
+        """Run the phase and return its measurements. Raises DurableStreamError."""
+        # The read phase reads the stream that the produce phase wrote.
         stream, is_new = await streams.get("produce" if self._phase == "read" else self._phase)
         works = {"produce": self._produce, "append": self._append, "deliver": self._deliver, "read": self._read}
         room = min(self._options.count, max(1, PHASE_MIB * 2**20 // self._options.size))
@@ -240,7 +238,7 @@ class _Phase:
             if self._phase == "read" and is_new:
                 self._begin(room)
                 await self._produce(stream)
-            # What is only read needs no room.
+            # Reads use no disk space, so PHASE_MIB does not apply to them.
             self._begin(self._options.count if self._phase == "read" else room)
             await works[self._phase](stream)
             seconds = self._now() - self._begun_s
@@ -249,7 +247,7 @@ class _Phase:
     def _begin(self, most: int) -> None:
         self._begun_s, self._records, self._most = self._now(), 0, most
 
-    # --------------------------------------------------------------------------------------------------------- phases
+    # --- Phases
 
     async def _produce(self, stream: Stream) -> None:
         limits = ProducerLimits(delivery_timeout_s=self._options.timeout)
@@ -268,7 +266,7 @@ class _Phase:
 
     async def _deliver(self, stream: Stream) -> None:
         async with stream.follow(patience_s=self._options.timeout) as pages:
-            await self._delivery_s(stream, pages)  # Not measured: it finds the way there.
+            await self._delivery_s(stream, pages)  # Warm-up, not measured: it sets up the connections.
             self._begin(self._most)
             while self._takes_one():
                 self._latencies_s.append(await self._delivery_s(stream, pages))
@@ -280,14 +278,14 @@ class _Phase:
                 left -= sum(map(len, page.bodies))
                 if left <= 0:
                     return self._now()
-            raise errors.StreamClosedError("somebody closed this stream")
+            raise errors.StreamClosedError("the benchmark stream was closed by another client")
 
         async def appended_s() -> float:
             begun_s = self._now()
             await stream.append(self._record)
             return begun_s
 
-        # Who follows waits before there is something.
+        # Start the consumer first, so that it is already waiting when the record arrives.
         came_s, begun_s = await _together(arrives_s(), appended_s())
         return came_s - begun_s
 
@@ -299,21 +297,21 @@ class _Phase:
             self._records = read // self._options.size
             offset = START if page.up_to_date else page.next_offset
 
-    # -------------------------------------------------------------------------------------------------------- progress
+    # --- Progress
 
     def _goes_on(self) -> bool:
         lasts = self._now() - self._begun_s < float(self._options.seconds)
         return lasts and self._records < self._most
 
     def _takes_one(self) -> bool:
-        """Whether the phase goes on; then it has one more record."""
+        """Count one more record and return True, or return False if the phase is over."""
         goes_on = self._goes_on()
         self._records += goes_on
         return goes_on
 
     @contextlib.contextmanager
     def _shown(self) -> Iterator[None]:
-        """A bar meanwhile. A task moves it, and not the loops: they are measured."""
+        """Show a progress bar. A separate task updates it, to keep that work out of the measured loops."""
         shown = sys.stderr.isatty()
         with Progress(shown) as progress:
             moving = asyncio.create_task(self._move(progress)) if shown else None
@@ -335,7 +333,7 @@ class _Phase:
 
 
 async def _together(*works: Coroutine[Any, Any, T]) -> list[T]:
-    """Do all of it at once; the first failure calls the others off, and is raised."""
+    """Run the coroutines concurrently. If one fails, cancel the others and raise its exception."""
     try:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(work) for work in works]

@@ -29,7 +29,7 @@ SYSTEM_CA = "system"
 
 EXIT_OK, EXIT_FAILED, EXIT_USAGE, EXIT_MISSING, EXIT_UNKNOWN, EXIT_INTERRUPTED = 0, 1, 2, 3, 4, 130
 EXIT_CODES = (
-    "exit codes: 0 done, 1 refused or unreachable, 2 bad usage, 3 no such stream, 4 outcome unknown, 130 interrupted"
+    "exit codes: 0 success, 1 rejected or unreachable, 2 usage error, 3 not found, 4 outcome unknown, 130 interrupted"
 )
 
 PROBE_TIMEOUT_S = 3.0
@@ -114,7 +114,7 @@ def _is_loopback(target: str) -> bool:
 
 
 def _operator_token(auth_file: str | None) -> Callable[[], str] | None:
-    """Return a source of all-powerful tokens, signed with the key in the cluster's auth file.
+    """Return a function that mints full-access tokens, signed with the key in the cluster's auth file.
 
     A user who can read that file, for example in a node's container, has full access anyway. The caller must send the
     token only to a loopback target: any other host could use it against the cluster.
@@ -129,7 +129,7 @@ def _operator_token(auth_file: str | None) -> Callable[[], str] | None:
     except OSError as error:
         raise ValueError(f"environment {AUTH_FILE_ENV}: {auth_file}: {error.strerror}") from None
     except ValueError:
-        return None  # The file has no signing key: an external issuer makes this cluster's tokens.
+        return None  # The file has no signing key: this cluster uses an external token issuer.
     return lambda: tokens.mint(key, allow=["all:*", "admin", "proxy"], subject="operator")
 
 
@@ -201,8 +201,8 @@ async def _check_reachable(targets: list[str]) -> None:
             return
     where = targets[0] if len(targets) == 1 else f"any of {', '.join(targets)}"
     raise errors.UnavailableError(
-        f"nobody listens at {where}. Next step: start a node with durable-streams serve; or name one that runs, by its "
-        "--grpc address, with --target HOST:PORT"
+        f"cannot connect to {where}. Next step: start a node with durable-streams serve, or pass the --grpc address of "
+        "a running node with --target HOST:PORT"
     )
 
 

@@ -41,7 +41,7 @@ _EPILOG = "\n".join(
     [
         *(f"{shell}:\n{textwrap.indent(text, '  ')}" for shell, text in INSTALL.items()),
         "example:\n  durable-streams completion bash | less\n",
-        "exit codes: 0 done, 2 bad usage",
+        "exit codes: 0 success, 2 usage error",
     ]
 )
 

@@ -23,7 +23,7 @@ from durable_streams_client.types import START, Page, is_json
 
 FORMATS = ("raw", "jsonl", "delimited")
 MAX_RECORD_BYTES = 64 * 1024 * 1024
-"""No append is larger."""
+"""An upper bound on the size of one append."""
 _LENGTH = struct.Struct(">I")
 
 _FORMAT_HELP = """\
@@ -83,10 +83,10 @@ def default_format(*, json_stream: bool) -> str:
 
 
 def exported(page: Page, format_: str) -> bytes:
-    """The bytes of a page.
+    """Encode the records of a page in the given file format.
 
     Raises:
-        ValueError: appends cannot be told from each other, as over HTTP.
+        ValueError: The format needs append boundaries, and the page has none because it was read over HTTP.
     """
     if page.is_json:
         records = messages_of(page)
@@ -97,7 +97,8 @@ def exported(page: Page, format_: str) -> bytes:
         return page.data
     if not page.stream:
         raise ValueError(
-            f"over HTTP nobody can tell appends from each other, as {format_} does: use raw, or --target HOST:GRPC"
+            f"format {format_} needs append boundaries, which HTTP does not preserve: use --format raw, or connect "
+            "over gRPC with --target HOST:GRPC"
         )
     if format_ == "jsonl":
         return b"".join(json.dumps(_value(each), ensure_ascii=False).encode() + b"\n" for each in page.bodies)
@@ -112,7 +113,7 @@ def _value(body: bytes) -> object:
 
 
 class Importer:
-    """Records of a file, as its bytes come."""
+    """An incremental decoder that splits the bytes of an import file into records."""
 
     def __init__(self, format_: str, *, json_stream: bool) -> None:
         self._format = format_
@@ -121,7 +122,7 @@ class Importer:
         self._line = 0
 
     def feed(self, block: bytes) -> Iterator[bytes]:
-        """Those that are whole with these bytes. Raises ValueError."""
+        """Consume ``block`` and yield the records that it completes. Raises ValueError on malformed input."""
         if self._format == "raw" and not self._json_stream:
             if block:
                 yield block
@@ -137,9 +138,9 @@ class Importer:
             raise ValueError(f"line {self._line + 1} is longer than {MAX_RECORD_BYTES} bytes")
 
     def end(self) -> Iterator[bytes]:
-        """Those that the end makes whole. Raises ValueError when the last one is not."""
+        """Yield the last record at end of file. Raises ValueError if it is truncated or malformed."""
         if self._rest and self._format == "delimited":
-            raise ValueError(f"the file ends in the middle of a record, {len(self._rest)} bytes after the one before")
+            raise ValueError(f"truncated record: the file ends {len(self._rest)} bytes after the last complete record")
         rest, self._rest = self._rest, b""
         yield from self._of_line(rest)
 
@@ -148,7 +149,7 @@ class Importer:
         while at + _LENGTH.size <= len(self._rest):
             (size,) = _LENGTH.unpack_from(self._rest, at)
             if size > MAX_RECORD_BYTES:
-                raise ValueError(f"a record of {size} bytes: is this a file of length-delimited records?")
+                raise ValueError(f"record length {size} is too large; is the file in the delimited format?")
             end = at + _LENGTH.size + size
             if end > len(self._rest):
                 break
@@ -174,10 +175,10 @@ class Importer:
             try:
                 yield base64.b64decode(value["base64"], validate=True)
             except (binascii.Error, TypeError, ValueError):
-                raise ValueError(f"line {self._line}: base64 is not base64") from None
+                raise ValueError(f"line {self._line}: invalid base64") from None
         else:
             raise ValueError(
-                f'line {self._line} is neither a string nor {{"base64": ...}}: is it a JSON stream (--json)?'
+                f'line {self._line} is neither a string nor {{"base64": ...}}; for a JSON stream, use --json'
             )
 
 
@@ -201,7 +202,7 @@ async def _export(client: Client, options: argparse.Namespace) -> int:
 
 @contextlib.contextmanager
 def _output(file: Path | None) -> Iterator[Callable[[bytes], object]]:
-    """Where an export goes: a file is there once it is whole."""
+    """Yield a function that writes to ``file`` or standard output. The file appears only when it is complete."""
     if file is None:
         yield sys.stdout.buffer.write
         sys.stdout.buffer.flush()
@@ -222,7 +223,7 @@ async def _import(client: Client, options: argparse.Namespace) -> int:
     try:
         json_stream = is_json(await stream.known_type())
     except StreamNotFoundError:
-        text = f"{options.path} is not there: to make it, say of which type it is, with --json or --content-type"
+        text = f"stream {options.path} does not exist: to create it, pass --json or --content-type"
         return common.failed(text, common.EXIT_MISSING)
     importer = Importer(options.format or default_format(json_stream=json_stream), json_stream=json_stream)
     total = options.file.stat().st_size if options.file is not None else None
@@ -239,11 +240,11 @@ async def _import(client: Client, options: argparse.Namespace) -> int:
                     await producer.append(record)
                     stored += 1
             except ValueError as error:
-                broken = error  # What is before it is sent, and it is told how much that is.
+                broken = error  # Flush the preceding records, then report how many were stored.
     if broken is not None:
         if not stored:
             raise broken
-        text = f"{broken}. The {stored} records before are stored: import only what follows them"
+        text = f"{broken}. The first {stored} record(s) were stored: import only the rest"
         return common.failed(text, common.EXIT_FAILED)
     if options.close:
         await stream.close()

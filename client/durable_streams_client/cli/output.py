@@ -25,7 +25,7 @@ class Progress:
     def __init__(self, shown: bool) -> None:
         self._shown = shown
         self.done = 0
-        """Bytes."""
+        """The number of bytes transferred so far."""
         self._said = ""
 
     def moved(self, count: int, total: int | None) -> None:

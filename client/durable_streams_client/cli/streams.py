@@ -170,7 +170,9 @@ def _configure_list(parser: CommandParser) -> None:
 async def _create(client: Client, options: argparse.Namespace) -> int:
     stream = client.stream(options.path, content_type=type_of(options))
     made = await stream.create(ttl_s=options.ttl, expires_at_ms=options.expires_at, closed=options.closed)
-    word = "made, or was there" if made.existed and made.resent else "was there" if made.existed else "made"
+    word = (
+        "created or already exists" if made.existed and made.resent else "already exists" if made.existed else "created"
+    )
     return _say(
         options,
         f"{word}: {options.path} ({made.content_type})",
@@ -182,9 +184,9 @@ async def _create(client: Client, options: argparse.Namespace) -> int:
 
 async def _append(client: Client, options: argparse.Namespace) -> int:
     if options.lines and options.data:
-        raise ValueError("--lines reads standard input: leave out DATA")
+        raise ValueError("--lines reads standard input and cannot be combined with DATA")
     if options.lines and (options.seq is not None or options.if_match is not None):
-        raise ValueError("--lines makes many appends: leave out --seq and --if-match")
+        raise ValueError("--lines makes multiple appends and cannot be combined with --seq or --if-match")
     stream = client.stream(options.path, content_type=type_of(options))
     if options.create:
         stream.content_type = stream.content_type or TEXT
@@ -194,12 +196,12 @@ async def _append(client: Client, options: argparse.Namespace) -> int:
     data = await _data(options)
     if not data and options.close:
         if options.seq is not None or options.if_match is not None:
-            raise ValueError("--seq and --if-match are of data: nothing came, and the stream stays open")
+            raise ValueError("--seq and --if-match require data, but the input is empty; the stream was not closed")
         return _ended(options, await stream.close())
     type_ = await stream.known_type()
     if is_json(type_) and not options.batch_json:
         _check_json(data)
-        data = b"[" + data + b"]"  # One message, also if it is an array.
+        data = b"[" + data + b"]"  # Wrap the value so that an array is stored as one message.
     done = await stream.append(data, stream_seq=options.seq, if_match=options.if_match, close=options.close)
     return _ended(options, done)
 
@@ -269,7 +271,7 @@ async def _fork(client: Client, options: argparse.Namespace) -> int:
         ttl_s=options.ttl,
         expires_at_ms=options.expires_at,
     )
-    return _say(options, f"made: {fork.path} ({fork.content_type})", path=fork.path, contentType=fork.content_type)
+    return _say(options, f"created: {fork.path} ({fork.content_type})", path=fork.path, contentType=fork.content_type)
 
 
 async def _list(client: Client, options: argparse.Namespace) -> int:
@@ -288,7 +290,7 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
             _line(f"{each.next_offset}  {'closed' if each.closed else '      '}  {each.content_type:<24}  {each.path}")
         left -= 1
         if not left:
-            sys.stderr.write(f"there may be more: --limit N, or --after {each.path!r}\n")
+            sys.stderr.write(f"there may be more streams: raise --limit, or continue with --after {each.path!r}\n")
             break
     return common.EXIT_OK
 
@@ -297,7 +299,7 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
 
 
 def type_of(options: argparse.Namespace) -> str | None:
-    """The content type that was asked for."""
+    """Return the content type that the options select, if any."""
     return JSON if options.json or getattr(options, "batch_json", False) else options.content_type
 
 
@@ -319,7 +321,7 @@ def _check_json(data: bytes) -> None:
 
 
 async def lines(source: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Lines of what comes, with their ends."""
+    """Split a byte stream into lines, keeping the line terminators."""
     rest = b""
     async for block in source:
         whole, newline, rest = (rest + block).rpartition(b"\n")
@@ -331,7 +333,7 @@ async def lines(source: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
 
 
 async def _print(page: Page, options: argparse.Namespace) -> None:
-    """What a page holds, on standard output; in a thread, for whoever reads may be slow."""
+    """Write a page to standard output. The write runs in a thread because a slow reader may block it."""
     if page.bodies:
         await asyncio.to_thread(_write, _as_json(page) if options.output == "json" else _as_text(page))
 

@@ -87,7 +87,7 @@ def _handle(command: common.ClientCommand, parser: CommandParser, argv: list[str
     common.resolve_connection(parser, options, environ)
     options.command = argv[end + 1 :]
     if options.command and command is not _work:
-        parser.error("-- COMMAND is for durable-streams sub work")
+        parser.error("-- COMMAND is valid only with durable-streams sub work")
     return common.run(command, options)
 
 
@@ -107,8 +107,8 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
     found = await client.subscriptions()
     if options.output == "json":
         return _print(json.dumps([dataclasses.asdict(each) for each in found], indent=2))
-    rows = [("ID", "STATUS", "WORK", "TO", "TOLD")]
-    rows += [(each.id, each.status, _work_of(each), each.pattern or "streams by name", _told(each)) for each in found]
+    rows = [("ID", "STATUS", "WORK", "PATTERN", "DELIVERY")]
+    rows += [(each.id, each.status, _work_of(each), each.pattern or "-", _told(each)) for each in found]
     return _print("\n".join(table(rows)))
 
 
@@ -133,11 +133,12 @@ async def _unlink(client: Client, options: argparse.Namespace) -> int:
 
 async def _work(client: Client, options: argparse.Namespace) -> int:
     if (options.id is None) == (options.wake_stream is None):
-        raise ValueError("name a subscription, or a wake stream: durable-streams sub work ID")
+        raise ValueError("specify either a subscription ID or --wake-stream, but not both")
     wakes, name = options.wake_stream or "", options.id or ""
     working = asyncio.current_task()
     assert working is not None
-    # As Ctrl-C does: the command is ended, and its work given back. Else it would go on, and another one beside it.
+    # Treat SIGTERM like Ctrl-C: terminate the command and release its work item. Otherwise the command would keep
+    # running while another worker processes the same item.
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, working.cancel)
     try:
         return await _work_on(client, options, wakes, name)
@@ -152,7 +153,8 @@ async def _work_on(client: Client, options: argparse.Namespace, wakes: str, name
                 sys.stdout.buffer.write(_lines(work))
                 sys.stdout.buffer.flush()
             elif code := await _run(options.command, work):
-                return common.failed(f"{options.command[0]} ended with {code}, for {work.path}", common.EXIT_FAILED)
+                message = f"{options.command[0]} exited with code {code} while processing {work.path}"
+                return common.failed(message, common.EXIT_FAILED)
     return common.EXIT_OK
 
 
@@ -176,23 +178,26 @@ def _lines(work: Work) -> bytes:
 def _show(info: SubscriptionInfo, options: argparse.Namespace) -> int:
     if options.output == "json":
         return _print(json.dumps(dataclasses.asdict(info), indent=2))
-    about = f"{info.id}: {info.status}, {_work_of(info)}; {_told(info)}"
-    rows = [("STREAM", "DONE UP TO", "BY"), *((each.path, each.offset, _by(each.explicit)) for each in info.streams)]
-    return _print("\n".join([about, *(table(rows) if info.streams else ["no streams yet"])]))
+    about = f"{info.id}: {info.status}, {_work_of(info)}; delivery: {_told(info)}"
+    rows = [
+        ("STREAM", "ACKED OFFSET", "LINK"),
+        *((each.path, each.offset, _by(each.explicit)) for each in info.streams),
+    ]
+    return _print("\n".join([about, *(table(rows) if info.streams else ["no linked streams"])]))
 
 
 def _by(explicit: bool) -> str:
-    return "name" if explicit else "pattern"
+    return "explicit" if explicit else "pattern"
 
 
 def _work_of(info: SubscriptionInfo) -> str:
     if info.holder is not None:
-        return f"{info.holder} is at work"
-    return "there is something to do" if info.pending else "nothing to do"
+        return f"claimed by {info.holder}"
+    return "pending" if info.pending else "idle"
 
 
 def _told(info: SubscriptionInfo) -> str:
-    return info.webhook or f"workers, by {info.wake_stream}"
+    return info.webhook or f"wake stream {info.wake_stream}"
 
 
 def _print(text: str) -> int:

@@ -20,7 +20,7 @@ examples:
 The signing key is in the cluster's auth file, which durable-streams secure creates. A path that ends with / matches
 every stream below it, and * matches all streams. docs/security.md lists the scopes that --allow accepts.
 
-exit codes: 0 done, 2 bad usage, or no key
+exit codes: 0 success, 2 usage error or no signing key
 """
 _MINT = "Print a signed token. Its bearer has the given access until it expires. No node is contacted."
 
@@ -37,7 +37,7 @@ def _configure(parser: CommandParser) -> None:
     for name, verb in (("read", "reading"), ("append", "appending to"), ("create", "creating")):
         mint.add_argument(f"--{name}", metavar="PATH", action="append", default=[], help=f"allow {verb} PATH")
     mint.add_argument(
-        "--allow", metavar="GRANT", action="append", default=[], help="another scope, such as delete:chats/42"
+        "--allow", metavar="SCOPE", action="append", default=[], help="another scope, such as delete:chats/42"
     )
     mint.add_argument("--subject", metavar="NAME", default="", help="the token's subject; limits apply per subject")
     mint.add_argument("--ttl", metavar="TIME", type=argtypes.seconds, default=3600.0, help="lifetime (default 1h)")
@@ -60,11 +60,11 @@ def _run(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> 
 
 
 def _mint(path: Path, options: argparse.Namespace) -> str:
-    """Raises ValueError: there is no key, or nothing to allow."""
+    """Return a signed token. Raises ValueError if there is no signing key or no scope."""
     try:
         key = tokens.signing_key(path)
     except OSError as error:
-        advice = "name the cluster's auth-file with --auth-file, or make one with durable-streams secure"
+        advice = "pass the cluster's auth file with --auth-file, or create one with durable-streams secure"
         raise ValueError(f"{path}: {error.strerror}: {advice}") from None
     return tokens.mint(
         key,

@@ -1,7 +1,8 @@
-"""A node that somebody's program runs: ``serve``, ended when its standard input ends, as it does with that program.
+"""A wrapper that runs a ``durable-streams`` command as a child process and stops it when standard input closes.
 
-That holds on every Unix, however the program ended; nothing else tells of a ``kill -9`` there. ``cluster up`` starts
-its nodes so, and ``durable_streams_client.testing`` those of users' tests.
+The parent holds the other end of the pipe, so the pipe closes however the parent exits. This is the only way to detect
+a ``kill -9`` of the parent that works on every Unix. ``cluster up``, ``gateway --workers`` and
+``durable_streams_client.testing`` start their processes this way.
 """
 
 import os
@@ -12,11 +13,11 @@ import threading
 from durable_streams_client.cli.main import main as run_command
 
 GRACE_S = 20.0
-"""How long the drain may take, for which then nobody waits."""
+"""The time that the command gets to drain after the parent has exited."""
 
 
 def main() -> int:
-    """Run the command line given; return its exit code."""
+    """Run the command in ``sys.argv`` and return its exit code."""
     threading.Thread(target=_watch, name="parent", daemon=True).start()
     return run_command(sys.argv[1:])
 

@@ -1,4 +1,4 @@
-"""``durable-streams gateway``: HTTP in front of a cluster elsewhere, in one process or several."""
+"""``durable-streams gateway``: serve HTTP in front of a remote cluster, with one or more worker processes."""
 
 import argparse
 import asyncio
@@ -73,7 +73,7 @@ def _serve(config: GatewayConfig, worker: int | None) -> int:
 
 def _supervise(config: GatewayConfig, argv: Sequence[str]) -> int:
     async def main(_: Limits, stopping: asyncio.Event, on_ready: Callable[[str], None]) -> None:
-        # -P: what lies in the present directory is not to be taken for a module.
+        # -P keeps the current directory off sys.path, so that files there cannot shadow modules.
         program = (sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", "gateway", *argv)
         workers = Workers(config.http, config.workers, program, config.limits.drain_timeout_s)
         try:

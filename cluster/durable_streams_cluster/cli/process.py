@@ -1,6 +1,6 @@
-"""The edges of a process that serves: signals, exit codes, the ready line, the limit of open files.
+"""Process-level concerns of a server: signals, exit codes, the ready line and the open-file limit.
 
-All commands that serve go through :func:`serve`; what they serve is an argument.
+Every long-running server command runs through :func:`serve`.
 """
 
 import asyncio
@@ -24,14 +24,20 @@ from durable_streams_cluster.telemetry.tracing import exported
 
 EXIT_OK, EXIT_FAULT, EXIT_USAGE = 0, 1, 2
 SWITCH_S = 0.0005
-"""So long a thread may have to wait for the interpreter while another computes. The disk's thread does before and after
-each sync, and with Python's 5 ms that was most of what a sync took under load. Side by side, three nodes took some 5 %
-more appends of 32 and 128 writers, where runs alike differ by as much, and one node no fewer; with 0.2 ms, fewer."""
+"""The interpreter's thread switch interval: how long a thread may wait for the GIL while another one computes.
+
+The disk thread waits for the GIL before and after each fsync. With Python's default of 5 ms, that wait was most of the
+fsync latency under load. At 0.5 ms, three nodes handled about 5% more appends with 32 and 128 writers (about the same
+as the run-to-run variance), and a single node was no slower. At 0.2 ms, throughput dropped.
+"""
 
 _log = logging.getLogger(__name__)
 
 Main = Callable[[Limits, asyncio.Event, Callable[[str], None]], Awaitable[None]]
-"""Serves within limits until the event is set, then drains; calls back once, with the ready line."""
+"""A server's main coroutine. It serves within the limits until the event is set, then drains.
+
+It calls the callback once, with the ready line.
+"""
 
 
 def reports_config_errors(handler: Handler) -> Handler:
@@ -49,19 +55,19 @@ def reports_config_errors(handler: Handler) -> Handler:
 def serve(
     log: LogConfig, warnings: Sequence[str], limits: Limits, main: Main, *, stores: bool, traced_as: str = ""
 ) -> int:
-    """Run ``main`` on an event loop of its own until a signal comes, and return the exit code.
+    """Run ``main`` on a new event loop until SIGTERM or SIGINT, and return the exit code.
 
     Args:
-        log: How the process logs.
-        warnings: Of the configuration.
-        limits: What is asked for; ``main`` gets fewer connections where the process may not open so many files.
-        main: What is served.
-        stores: Whether it has a store, which needs files.
-        traced_as: What the service is called in traces; empty: it makes none.
+        log: The logging configuration.
+        warnings: Configuration warnings to log at startup.
+        limits: The configured limits. ``main`` gets a lower connection limit if the open-file limit requires it.
+        main: The server to run.
+        stores: Whether the server has an on-disk store, which needs file descriptors.
+        traced_as: The service name in traces. Empty disables tracing.
     """
     logs.configure(log.format, log.level)
     for warning in warnings:
-        _log.warning(warning)
+        _log.warning("configuration warning", extra={"fields": {"detail": warning}})
     loop_factory = _loop_factory()
     try:
         fitting = _fit_open_files(limits, stores=stores)
@@ -72,7 +78,7 @@ def serve(
     except DiskHangs as error:
         _fail(log, error, EXIT_FAULT)
         _exit_now()
-    except Exception as error:  # the last place that can turn a fault into an exit code
+    except Exception as error:  # the last chance to turn an exception into an exit code
         return _fail(log, error, EXIT_FAULT)
     return EXIT_OK
 
@@ -84,9 +90,11 @@ async def _run(limits: Limits, main: Main) -> None:
 
     def on_signal(number: int) -> None:
         if stopping.is_set():
-            _print(f"durable-streams: {signal.Signals(number).name} again: ending at once\n")
+            _print(f"durable-streams: received a second signal ({signal.Signals(number).name}); exiting immediately\n")
             _exit_now()
-        _log.info("%s: draining; a second signal ends at once", signal.Signals(number).name)
+        _log.info(
+            "draining; a second signal exits immediately", extra={"fields": {"signal": signal.Signals(number).name}}
+        )
         stopping.set()
 
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -100,10 +108,10 @@ async def _run(limits: Limits, main: Main) -> None:
 
 
 def _spare_collector() -> None:
-    """Let Python look for cycles seldom, and never among what the start made: each full look holds all requests up.
+    """Make garbage collections rare, and exempt the objects created during startup from them.
 
-    Measured while 1,500 connections were opened: five of them, of up to 65 ms. What a node makes and drops has few
-    cycles, and the looks at what is young find those.
+    A full collection pauses all requests. Opening 1,500 connections caused five such pauses of up to 65 ms. A node
+    creates few reference cycles, and young-generation collections find those.
     """
     gc.collect()
     gc.freeze()
@@ -111,28 +119,28 @@ def _spare_collector() -> None:
 
 
 def _exit_now() -> NoReturn:
-    """End without drain, and without waiting for any thread; RocksDB's would be waited for in C.
+    """Exit without draining or joining threads. A normal exit would wait for RocksDB's threads in C code.
 
-    Safe at any moment: what was acknowledged is on disk, as after a power cut.
+    This is safe at any time, like a power failure: acknowledged writes are already on disk.
     """
     _print("")
     os._exit(EXIT_FAULT)
 
 
 def print_ready(line: str) -> None:
-    """Print the line that others wait for."""
+    """Print the ready line, which scripts and supervisors wait for."""
     try:
         sys.stdout.write(line + "\n")
         sys.stdout.flush()
     except OSError as error:
-        _log.warning("cannot write the ready line: %s", error)
-        # Serving goes on. What is left in the buffer would fail again at exit, and turn a clean exit into code 120.
+        _log.warning("cannot write the ready line", extra={"fields": {"error": str(error)}})
+        # Keep serving. Redirect the output, or the final flush would fail and turn a clean exit into code 120.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
-    # Half of its threads look names up, and by itself it has four: two names whose servers are silent would keep nodes
-    # from finding each other.
+    # libuv has four threads by default and uses half of them for DNS lookups. Two names with unresponsive DNS servers
+    # would then keep the nodes from resolving each other.
     os.environ.setdefault("UV_THREADPOOL_SIZE", "32")
     import uvloop  # Not at the top, because `config check` works in the base install.
 
@@ -140,65 +148,76 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
 
 
 def _fit_open_files(limits: Limits, *, stores: bool) -> Limits:
-    """Ask for as many open files as the system lets us; where that is fewer than planned, accept fewer connections.
+    """Raise the open-file limit as far as needed. If the system allows too few, lower the connection limit.
 
-    Shells and containers often start with 1,024, fewer than our connections.
+    Shells and containers often start with a limit of 1,024, which is below the default connection limit.
 
     Raises:
-        ConfigError: too few for any use.
+        ConfigError: The open-file limit is too low for even the minimum number of connections.
     """
     wanted = FilePlan.wanted(limits.max_connections, in_memory=not stores)
     allowed = _allow_open_files(wanted.files)
     plan = wanted.within(allowed)
     if plan == wanted:
         return limits
-    numbers = (
-        f"the system allows this process {allowed} open files, and {wanted.reserved} are for the process itself: that "
-        f"leaves room for {plan.connections} connections, not {wanted.connections}"
-    )
-    advice = f"raise the limit to {wanted.files} (ulimit -n in a shell, LimitNOFILE= in a systemd unit) and start again"
+    advice = f"raise the limit to {wanted.files} (ulimit -n in a shell, LimitNOFILE= in a systemd unit) and restart"
     least = min(MIN_CONNECTIONS, wanted.connections)
     if plan.connections < least:
-        raise ConfigError(f"{numbers}, and at least {least} must fit; {advice}")
-    _log.warning("%s; one more is refused with 503. For all of them, %s", numbers, advice)
+        raise ConfigError(
+            f"the open-file limit of {allowed} is too low: {wanted.reserved} files are reserved for internal use, "
+            f"which leaves {plan.connections} of {wanted.connections} connections, and at least {least} are required; "
+            f"{advice}"
+        )
+    _log.warning(
+        "open-file limit is too low; reducing max connections and rejecting the excess with 503",
+        extra={
+            "fields": {
+                "open_file_limit": allowed,
+                "reserved_files": wanted.reserved,
+                "max_connections": plan.connections,
+                "configured_connections": wanted.connections,
+                "hint": advice,
+            }
+        },
+    )
     return replace(limits, max_connections=plan.connections)
 
 
 def _allow_open_files(wanted: int) -> int:
-    """Raise the limit of open files to ``wanted``, or as near as the hard limit is; return how many are allowed now."""
+    """Raise the soft open-file limit to ``wanted``, capped by the hard limit. Return the usable number of files."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return wanted
     reachable = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (reachable, hard))
-    except (OSError, ValueError) as error:  # a sandbox may forbid what the numbers allow
-        _log.debug("cannot raise the limit of open files to %d: %s", reachable, error)
+    except (OSError, ValueError) as error:  # a sandbox may forbid this even below the hard limit
+        _log.debug("cannot raise the open-file limit", extra={"fields": {"limit": reachable, "error": str(error)}})
         return soft
     return reachable
 
 
 def _fail(log: LogConfig, error: BaseException, code: int) -> int:
-    """Say one line; the traceback is for people who asked for debug."""
-    _log.debug("traceback of the error below", exc_info=error)
+    """Report a fatal error in one line and return ``code``. The traceback is logged only at debug level."""
+    _log.debug("traceback of the fatal error", exc_info=error)
     name = "" if isinstance(error, (ConfigError, DataDirLocked)) else f"{type(error).__name__}: "
     text = " ".join(str(error).split())
     message = f"{name}{text}" if text else type(error).__name__
     if log.format == "json":
-        _log.error("%s", message)
+        _log.error("fatal error", extra={"fields": {"error": message}})
         return code
     return say(message, code)
 
 
 def say(message: str, code: int) -> int:
-    """Say one line on standard error, an error or (of code 0) a warning; return the code."""
+    """Print an error, or a warning if ``code`` is 0, to standard error. Return ``code``."""
     kind = "warning" if code == EXIT_OK else "error"
     _print(f"durable-streams: {kind}: {logs.escape(message)}\n")
     return code
 
 
 def _print(text: str) -> None:
-    """On standard error, if that can be: who read it may be gone, or its disk be full, and the process has to end."""
+    """Write to standard error, ignoring failures: a closed pipe or a full disk must not prevent the exit."""
     with contextlib.suppress(OSError, ValueError):
         sys.stderr.write(text)
         sys.stderr.flush()

@@ -22,9 +22,9 @@ Recover a cluster after a majority of its nodes and their disks are permanently 
 cluster from the most up-to-date data directory. Writes that only the lost nodes had are lost, even if acknowledged.
 
 Without --unsafe, nothing in the data changes: the command reads the directories, which must be writable, and reports
-what it would do. Name every remaining directory, including damaged ones, and stop their nodes first. Recovery is
-refused if a majority of the directories is intact (start those nodes instead), or if one is inaccessible, because that
-does not show that it is damaged.
+what it would do. Name every remaining directory, including corrupt ones, and stop their nodes first. Recovery is
+rejected if a majority of the directories is intact (start those nodes instead), or if one is inaccessible, because it
+may still be intact.
 """
 _EPILOG = """\
 With --unsafe, the chosen directory gets a new cluster ID, and its node becomes the only member. Reads at offsets in the
@@ -37,7 +37,7 @@ examples:
   durable-streams admin recover --unsafe /mnt/n1 /mnt/n2 /mnt/n3
   durable-streams admin recover --unsafe --yes c-0123456789abcdef /var/lib/durable-streams
 
-exit codes: 0 done, 1 refused, 2 bad usage, or a directory that is not a data directory or is in use
+exit codes: 0 success, 1 rejected, 2 usage error, or a directory that is not a data directory or is in use
 """
 
 
@@ -55,7 +55,7 @@ def configure(parser: CommandParser) -> None:
 def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) -> int:
     options = parser.parse_args(argv)
     if options.yes is not None and not options.unsafe:
-        parser.error("--yes confirms nothing without --unsafe")
+        parser.error("--yes requires --unsafe")
     try:
         found = [look(each) for each in dict.fromkeys(map(Path, options.directories))]
         choice = choose(found, str(Path(options.source)) if options.source is not None else None)
@@ -64,65 +64,65 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
             _print(_table(found, choice))
         made = _recover(options, choice)
     except DataDirLocked as error:
-        raise ConfigError(f"{error}. Next step: end that node, and let no other of the cluster run either") from error
+        raise ConfigError(f"{error}. Next step: stop that node and all other nodes of the cluster") from error
     except (StorageError, ValueError) as error:
         return _say(f"error: {error}", EXIT_REFUSED)
     _print(_as_json(found, choice, made) if as_json else _become(made) if made is not None else "")
     if made is not None and made.late:
-        _say(f"WARNING: recovered; the next start writes the file 'identity', which failed here: {made.late}", EXIT_OK)
+        _say(f"WARNING: recovered, but the file 'identity' will be written at the next start: {made.late}", EXIT_OK)
     refused = choice.source is None or (options.unsafe and made is None)
     return EXIT_REFUSED if refused else EXIT_OK
 
 
 def _recover(options: argparse.Namespace, choice: Choice) -> Recovered | None:
-    """Recover, if that was asked for and confirmed."""
+    """Perform the recovery if ``--unsafe`` is set and the user confirms. Return None otherwise."""
     if choice.source is None:
-        _say(f"refused: {choice.refusal}", EXIT_REFUSED)
+        _say(f"rejected: {choice.refusal}", EXIT_REFUSED)
         return None
     cluster = choice.source.cluster
-    does = "ends" if options.unsafe else "would end"
-    _say(f"WARNING: this {does} cluster {cluster}; a new one begins with what {choice.source.directory} holds", EXIT_OK)
+    does = "replaces" if options.unsafe else "would replace"
+    _say(f"WARNING: this {does} cluster {cluster} with a new one, created from {choice.source.directory}", EXIT_OK)
     for text in choice.lost:
         _say(f"WARNING: {text}", EXIT_OK)
     if not options.unsafe:
-        _say("nothing was changed; to do it, the same command with --unsafe", EXIT_OK)
+        _say("dry run: nothing was changed. To recover, repeat the command with --unsafe", EXIT_OK)
         return None
     if options.yes is None and not sys.stdin.isatty():
-        raise ConfigError(f"nobody is there to confirm it. Next step: if it is to be, add --yes {cluster}")
+        raise ConfigError(f"cannot prompt for confirmation without a terminal. Next step: add --yes {cluster}")
     if options.yes is None:
-        sys.stderr.write(f"To go on, type the id of the cluster that ends ({cluster}): ")
+        sys.stderr.write(f"To continue, type the ID of the old cluster ({cluster}): ")
         sys.stderr.flush()
     confirmed = sys.stdin.readline().strip() if options.yes is None else options.yes
     if confirmed != cluster:
-        _say(f"refused: {confirmed!r} is not the id of the cluster, {cluster}. Nothing was changed", EXIT_REFUSED)
+        _say(f"rejected: {confirmed!r} does not match the cluster ID {cluster}. Nothing was changed", EXIT_REFUSED)
         return None
     return recover(choice.source, SystemRandom().randrange)
 
 
-# --- What is printed.
+# --- Output
 
 
 def _table(found: Sequence[Found], choice: Choice) -> str:
-    rows = [["DIRECTORY", "NODE", "INCARNATION", "CLUSTER", "VOTERS", "TERM", "LAST TERM", "LAST", "APPLIED", "STATE"]]
+    rows = [["DIRECTORY", "NODE", "INSTANCE ID", "CLUSTER", "VOTERS", "TERM", "LAST TERM", "LAST", "APPLIED", "STATE"]]
     rows += [_row(each, choice) for each in found]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
-    notes = [f"{each.directory} is damaged: {each.damage}" for each in found if each.damage]
+    notes = [f"{each.directory} is corrupt: {each.damage}" for each in found if each.damage]
     return "\n".join(map(logs.escape, [*lines, *([""] if notes else []), *notes])) + "\n"
 
 
 def _become(made: Recovered) -> str:
     node, cluster = made.identity.node, made.identity.cluster
     return (
-        f"{logs.escape(made.found.directory)} is of cluster {cluster} now, and {node} its only member.\n"
-        f"Start {node} as before; then the others on empty directories, with --join and the address of its peer "
-        "listener.\nThe old directories are of no use to them any more: no node is to be started on one.\n"
+        f"{logs.escape(made.found.directory)} now belongs to cluster {cluster}, with {node} as its only member.\n"
+        f"Start {node} as before. Then start the other nodes on empty directories, with --join and the peer address "
+        f"of {node}.\nDo not start any node on one of the other old directories.\n"
     )
 
 
 def _row(found: Found, choice: Choice) -> list[str]:
     about = [found.directory, found.node or "-", str(found.incarnation or "-"), found.cluster or "-"]
-    state = "damaged" if found.damage else "chosen" if found is choice.source else "sound"
+    state = "corrupt" if found.damage else "chosen" if found is choice.source else "intact"
     if (held := found.held) is None:
         return [*about, "-", "-", "-", "-", "-", state]
     numbers = (held.term, held.last.term, held.last.index, held.applied.index)
@@ -133,14 +133,14 @@ def _as_json(found: Sequence[Found], choice: Choice, made: Recovered | None) -> 
     document = {
         "directories": [_facts(each) for each in found],
         "chosen": choice.source.directory if choice.source is not None else None,
-        "refusal": choice.refusal or None,
+        "rejection": choice.refusal or None,
         "may_be_lost": list(choice.lost),
         "recovered": None
         if made is None
         else {
             "directory": made.found.directory,
             "node": made.identity.node,
-            "incarnation": str(made.identity.incarnation),
+            "instance_id": str(made.identity.incarnation),
             "cluster": made.identity.cluster,
         },
     }
@@ -152,10 +152,10 @@ def _facts(found: Found) -> dict[str, object]:
     facts: dict[str, object] = {
         "directory": found.directory,
         "node": found.node or None,
-        # As text, as in ``admin status``: it has more digits than JavaScript and jq keep of a number.
-        "incarnation": str(found.incarnation) if found.incarnation else None,
+        # A string, as in ``admin status``: JavaScript and jq would lose digits of a 63-bit number.
+        "instance_id": str(found.incarnation) if found.incarnation else None,
         "cluster": found.cluster or None,
-        "damage": found.damage or None,
+        "corruption": found.damage or None,
     }
     if held is None:
         return facts | dict.fromkeys(("voters", "term", "last_term", "last_index", "applied_index"))

@@ -30,15 +30,15 @@ Restore a backup into an empty directory. The result is the only member of a new
 let other nodes join with empty directories. No running node is affected.
 """
 _RESTORE_EPILOG = """\
-PLACE is a directory or s3://BUCKET/PREFIX: see durable-streams admin backup --help. Reads at offsets written after the
-backup get 410, and those offsets are never reused. If the command is interrupted, run it again to resume.
+REPOSITORY is a directory or s3://BUCKET/PREFIX: see durable-streams admin backup --help. Reads at offsets written after
+the backup get 410, and those offsets are never reused. If the command is interrupted, run it again to resume.
 
 examples:
   durable-streams admin restore /mnt/backups ./data
   durable-streams admin restore s3://backups/streams /var/lib/durable-streams --backup 20261220T055238Z-1234
   durable-streams serve --data-dir ./data
 
-exit codes: 0 done, 1 refused or damaged, 2 bad usage, or a directory that is not empty or is in use
+exit codes: 0 success, 1 rejected or corrupt, 2 usage error, or a directory that is not empty or is in use
 """
 _VERIFY = """\
 Read every log entry and append in the data directories of stopped nodes, and report their state and any corruption.
@@ -48,16 +48,18 @@ _VERIFY_EPILOG = """\
 examples:
   durable-streams admin verify /var/lib/durable-streams
 
-exit codes: 0 sound, 1 damaged or unreadable, 2 bad usage, or a directory that is not a data directory or is in use
+exit codes: 0 intact, 1 corrupt or unreadable, 2 usage error, or a directory that is not a data directory or is in use
 """
 
 
 def configure_restore(parser: CommandParser) -> None:
     """Define ``admin restore``."""
     parser.define(reports_config_errors(partial(_run, _restore)), _RESTORE, _RESTORE_EPILOG)
-    parser.add_argument("place", metavar="PLACE", help="the backup repository")
+    parser.add_argument("repository", metavar="REPOSITORY", help="the backup repository")
     parser.add_argument("directory", metavar="DIR", help="an empty or new directory")
-    parser.add_argument("--backup", metavar="BACKUP", help="backup ID (default: the newest, if all are of one cluster)")
+    parser.add_argument(
+        "--backup", metavar="BACKUP", help="backup ID (default: the newest, if all are from one cluster)"
+    )
     parser.add_argument("--node", metavar="NAME", type=parse_node, help="the node's name (default: as in the backup)")
     add_output_option(parser)
 
@@ -75,14 +77,14 @@ def _run(
     try:
         return action(options)
     except DataDirLocked as error:
-        raise ConfigError(f"{error}. Next step: end that node") from error
+        raise ConfigError(f"{error}. Next step: stop that node") from error
     except (PlaceError, StorageError, ValueError) as error:
         sys.stderr.write(f"durable-streams: error: {logs.escape(str(error))}\n")
         return EXIT_REFUSED
 
 
 def _restore(options: argparse.Namespace) -> int:
-    kept = place(options.place, os.environ)
+    kept = place(options.repository, os.environ)
     with Progress(sys.stderr.isatty()) as bar, operations.restoring(kept, datetime.now(UTC)):
         backup = _chosen(kept, options.backup)
         made = restore(
@@ -98,10 +100,12 @@ def _restore(options: argparse.Namespace) -> int:
         sys.stdout.write(json.dumps(document, indent=2) + "\n")
         return EXIT_OK
     sys.stdout.write(
-        f"{options.directory} holds backup {backup.id} of cluster {backup.cluster}, taken at {backup.taken_at}.\n"
-        f"It is of cluster {made.cluster} now, and {made.node} its only member. Start it with --node "
-        f"{made.node};\nthen others on empty directories, with --join and the address of its peer listener.\n"
-        "If the old cluster still runs, set DURABLE_STREAMS_WEBHOOKS_ALLOW=none, or this one wakes its workers.\n"
+        f"Restored backup {backup.id} of cluster {backup.cluster}, taken at {backup.taken_at}, to "
+        f"{options.directory}.\n"
+        f"It now belongs to cluster {made.cluster}, with {made.node} as its only member. Start it with --node "
+        f"{made.node}.\nThen start other nodes on empty directories, with --join and its peer address.\n"
+        "If the old cluster is still running, set DURABLE_STREAMS_WEBHOOKS_ALLOW=none, or both will call the same "
+        "webhooks.\n"
     )
     return EXIT_OK
 
@@ -110,18 +114,21 @@ def _chosen(kept: Place, id_: str | None) -> Manifest:
     if id_ is not None:
         return operations.read(kept, id_)
     found, damaged = operations.listed(kept)
-    sys.stderr.write("".join(f"durable-streams: {logs.escape(each)}\n" for each in damaged))
+    sys.stderr.write("".join(f"durable-streams: {logs.escape(problem)}\n" for problem in damaged))
     if not found:
-        raise PlaceError("there is no backup. Next step: see what is there with admin backup list")
+        raise PlaceError("no backups found. Next step: check the repository with admin backup list")
     clusters = {each.cluster for each in found}
     newest = [operations.by_age(each for each in found if each.cluster == cluster)[-1] for cluster in clusters]
     if len(newest) > 1:
-        # One that began by itself when all was lost has nothing in it, and the newest backup.
+        # Do not default to the newest backup. After a total loss, an empty cluster may have bootstrapped itself and
+        # been backed up since.
         there = "".join(
             f"\n  --backup {each.id}   cluster {each.cluster}, {each.size} bytes"
             for each in sorted(newest, key=lambda each: each.id)
         )
-        raise PlaceError(f"there are backups of several clusters. Next step: say which one; the newest of each:{there}")
+        raise PlaceError(
+            f"the repository has backups of several clusters. Next step: choose one. The newest are:{there}"
+        )
     return newest[0]
 
 
@@ -131,10 +138,10 @@ def _verify(options: argparse.Namespace) -> int:
         found = look(Path(each))
         if found.damage:
             code = EXIT_REFUSED
-            said = f"damaged: {found.damage}"
+            said = f"corrupt: {found.damage}"
         elif found.held is None:
-            said = f"sound; {found.node} has stored nothing yet"
+            said = f"intact; {found.node} has stored nothing yet"
         else:
-            said = f"sound; {found.node} of cluster {found.cluster}, up to entry {found.held.last.index}"
+            said = f"intact; {found.node} of cluster {found.cluster}, last index {found.held.last.index}"
         sys.stdout.write(f"{logs.escape(f'{each}: {said}')}\n")
     return code

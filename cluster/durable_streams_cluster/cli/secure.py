@@ -17,7 +17,7 @@ from durable_streams_cluster.net.pki import Papers, authority, hosts_of, vouched
 LOCAL = ("localhost", "127.0.0.1", "::1")
 WILD = "*."
 CA_DAYS, DAYS = 3650, 825
-"""What browsers and systems take of a private authority."""
+"""Validity periods. 825 days is the maximum that browsers and operating systems accept from a private CA."""
 
 _DESCRIPTION = """\
 Create a directory with everything that secures a cluster: a certificate authority, a node certificate and a key that
@@ -29,24 +29,24 @@ examples:
   durable-streams serve --config ./secure/node.toml
   durable-streams token mint --auth-file ./secure/auth.toml --read chats/42 --ttl 1h
 
-  durable-streams secure ./secure --host a.example --host b.example --host c.example    # the same folder on each node
+  durable-streams secure ./secure --host a.example --host b.example --host c.example    # copy it to every node
 
 Clients verify the nodes with --ca DIR/ca.crt, or by adding that file to their system's trust store. Anyone with ca.key
 can impersonate a node, so store it elsewhere. You need it again to renew the certificate for the same hosts:
 durable-streams secure DIR --renew.
 
-exit codes: 0 done, 2 bad usage, or the directory already exists
+exit codes: 0 success, 2 usage error, or the directory already exists
 """
 _AUTH = """\
-# Who may do what with the streams of this cluster: docs/security.md. A secret, and the same on every node.
-# Changes count within five seconds.
+# Authentication and authorization for this cluster: see docs/security.md.
+# Keep this file secret, and identical on every node. Changes take effect within five seconds.
 
 [signing]
-# The first signs tokens, and each is believed. To replace it, add a new one at the end; when every node has the file,
-# put that first; and take the old one out when the last token that it signed has ended.
+# The first key signs tokens, and all keys verify them. To rotate: append a new key, and move it to the front once every
+# node has the file. Remove the old key after the last token that it signed has expired.
 keys = ["{key}"]
 
-# What anybody may do, without a token:
+# Scopes for requests without a token:
 # [anonymous]
 # allow = ["read:public/"]
 """
@@ -91,7 +91,7 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
         _write(folder / "node.crt", papers.certificate)
     except (OSError, ValueError) as error:
         words = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else str(error)
-        raise ConfigError(f"nothing is secured: {words}") from None
+        raise ConfigError(f"cannot create the security files: {words}") from None
     sys.stdout.write(
         f"written: {options.folder}/ node.toml, auth.toml, node.crt, node.key, ca.crt, ca.key\n"
         f"next:    durable-streams serve --config {options.folder}/node.toml\n"
@@ -126,7 +126,7 @@ def _renewed(folder: Path) -> Papers:
 
 
 def _write(path: Path, text: bytes, *, secret: bool = False) -> None:
-    """In one step: a node that runs may read it at any moment."""
+    """Replace the file atomically, because a running node may reload it at any time."""
     new = path.with_name(path.name + ".new")
     handle = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600 if secret else 0o644)
     with open(handle, "wb") as file:

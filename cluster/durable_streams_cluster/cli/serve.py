@@ -24,7 +24,7 @@ the time that requests in flight get after SIGTERM (10s); traces = true, which e
 configures the durable proxy (docs/proxy.md).
 Times: 500ms, 30s, 2m. Sizes: 16MiB, 1GB, or plain bytes. Port 0 selects a free port, which the ready line reports.
 
-exit codes: 0 clean, 1 a fault, 2 bad usage or configuration, or a locked data directory
+exit codes: 0 clean shutdown, 1 failure, 2 usage or configuration error, or a locked data directory
 """
 _SERVE_EXAMPLES = """\
 examples:
@@ -98,7 +98,7 @@ def parse_strictly(
         flag = argument.partition("=")[0]
         if flag.startswith("--"):
             if (setting := known.get(flag[2:])) is not None:
-                raise ConfigError(f"flag {flag}: give it as {setting.env} in the environment, or in the file")
+                raise ConfigError(f"flag {flag}: this setting has no flag; set {setting.env} or use the config file")
             unknown_key(flag[2:], f"flag {flag}", [key for key, setting in known.items() if setting.flag])
         raise ConfigError(f"unexpected argument {argument!r}")
     return options

@@ -1,6 +1,7 @@
-"""Processes that share one port: started together, started again when one dies, and ended with this one.
+"""Supervision of gateway worker processes that share one port.
 
-As in ``devcluster.supervisor``, the standard input of each is a pipe that ends with this process, however that ends.
+As in ``devcluster.supervisor``, each worker's standard input is a pipe. It closes when this process exits for any
+reason, and the worker then stops.
 """
 
 import asyncio
@@ -18,25 +19,26 @@ from durable_streams_cluster.config.schema import Address
 log = logging.getLogger(__name__)
 
 MORE_S = 10.0
-"""So much longer than it gives itself to drain is waited for one."""
+"""The time that a worker gets to exit beyond its own drain timeout."""
 AGAIN_S = 1.0
-"""One that died is started again after so long."""
+"""The delay before a worker that exited is restarted."""
 
 
 class Workers:
-    """So many processes of one program, which differ in a number. Everything happens on one event loop."""
+    """A pool of numbered worker processes that run the same program. It runs on a single event loop."""
 
     def __init__(self, address: Address, count: int, program: Sequence[str], drain_s: float = 10.0) -> None:
-        """Hold the port for them.
+        """Reserve the port for the workers.
 
         Args:
-            address: Where they listen; of port 0, any.
-            count: How many.
-            program: What to run; ``--http`` with the real address and ``--worker`` with a number are added.
-            drain_s: How long each gives itself at its end.
+            address: The address to share. Port 0 selects a free port.
+            count: The number of workers.
+            program: The command to run. ``--http`` with the bound address and ``--worker`` with the worker's number are
+                appended.
+            drain_s: Each worker's drain timeout, in seconds.
 
         Raises:
-            ConfigError: the address is in use, or cannot be had.
+            ConfigError: The address is in use or cannot be bound.
         """
         self._held = _hold(address)
         self.address = Address(address.host, self._held.getsockname()[1])
@@ -48,14 +50,15 @@ class Workers:
         self._stop_s = drain_s + MORE_S
 
     def pids(self) -> list[int]:
-        """Of those that run."""
+        """Return the process IDs of the running workers."""
         return [process.pid for _, process in sorted(self._processes.items()) if process.returncode is None]
 
     async def start(self, stopping: asyncio.Event) -> list[str]:
-        """Start all of them, and return their ready lines once all have said one; fewer when ``stopping`` is set.
+        """Start all workers and return their ready lines. If ``stopping`` is set first, return the lines so far.
 
         Raises:
-            ConfigError, Unavailable: one ended before it was ready, and has said why.
+            ConfigError: A worker exited with code 2 before it was ready.
+            Unavailable: A worker exited for another reason before it was ready.
         """
         stopped: asyncio.Future[Any] = asyncio.ensure_future(stopping.wait())
         starts = [asyncio.ensure_future(self._start(number)) for number in range(self._count)]
@@ -71,7 +74,7 @@ class Workers:
                 each.cancel()
 
     async def watch(self, stopping: asyncio.Event) -> None:
-        """Start again whoever dies, until ``stopping`` is set."""
+        """Restart workers that exit, until ``stopping`` is set."""
         stopped: asyncio.Future[Any] = asyncio.ensure_future(stopping.wait())
         try:
             while not stopped.done():
@@ -84,7 +87,7 @@ class Workers:
             stopped.cancel()
 
     async def _again(self, number: int, code: int, stopped: "asyncio.Future[Any]") -> None:
-        log.error("worker %d ended (%s), and is started again", number, _ending(code))
+        log.error("worker exited; restarting", extra={"fields": {"worker": number, "status": _ending(code)}})
         await asyncio.wait({stopped}, timeout=AGAIN_S)
         if not stopped.done():
             self._attending[number] = asyncio.ensure_future(self._run_again(number))
@@ -92,15 +95,16 @@ class Workers:
     async def _run_again(self, number: int) -> int:
         try:
             line = await self._start(number, attend=False)
-        except (ConfigError, Unavailable, OSError) as error:  # There may be no memory for a process, for a while.
-            log.error("worker %d was not started again: %s", number, error)  # noqa: TRY400
+        except (ConfigError, Unavailable, OSError) as error:  # Spawning can fail temporarily, for lack of memory.
+            fields = {"worker": number, "error": str(error)}
+            log.error("cannot restart worker", extra={"fields": fields})  # noqa: TRY400
         else:
-            log.info("worker %d serves again: %s", number, line)
+            log.info("worker restarted", extra={"fields": {"worker": number, "ready_line": line}})
         process = self._processes.get(number)
         return await self._attend(number, process) if process is not None else 1
 
     async def stop(self) -> None:
-        """Ask every one to drain and wait for it, in bounded time; then end those that did not."""
+        """Send SIGTERM to every worker, wait for the stop timeout, and kill those that are still running."""
         for task in self._attending.values():
             task.cancel()
         await asyncio.gather(*self._creating, *self._attending.values(), return_exceptions=True)
@@ -112,13 +116,13 @@ class Workers:
             await asyncio.wait(waits, timeout=self._stop_s)
         for number, process in self._processes.items():
             if process.returncode is None:
-                log.error("worker %d did not end, and is ended by force", number)
+                log.error("worker did not stop in time; killing it", extra={"fields": {"worker": number}})
                 process.kill()
             await process.wait()
         self._held.close()
 
     async def _start(self, number: int, *, attend: bool = True) -> str:
-        # Called off in between, there would be a process that nobody knows, nor waits for.
+        # Shield the spawn. Cancelling it halfway would leave an untracked process that is never reaped.
         creating = asyncio.ensure_future(self._create(number))
         self._creating.add(creating)
         creating.add_done_callback(self._creating.discard)
@@ -128,7 +132,7 @@ class Workers:
         if not line.startswith("ready "):
             code = await process.wait()
             kind = ConfigError if code == 2 else Unavailable
-            raise kind(f"worker {number} could not start ({_ending(code)}): its last line says why")
+            raise kind(f"worker {number} could not start ({_ending(code)}): see its last log line")
         if attend:
             self._attending[number] = asyncio.ensure_future(self._attend(number, process))
         return line
@@ -148,11 +152,11 @@ class Workers:
 
 
 def _hold(address: Address) -> socket.socket:
-    """A socket that keeps the port for those who share it. It does not listen, and so takes no connection."""
+    """Return a socket that reserves the port for the workers. It does not listen, so it gets no connections."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     place = (address.host, address.port)
     try:
-        with socket.socket(family) as probe:  # Shared, it would be given although somebody else has it.
+        with socket.socket(family) as probe:  # SO_REUSEPORT would hide that another process uses the port.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(place)
             if address.port:

@@ -1,4 +1,4 @@
-"""A quick look at a cluster: the figures, and that nothing of it is left behind."""
+"""Tests for ``durable-streams bench``: its report, and the cleanup of its streams."""
 
 import asyncio
 import json
@@ -21,7 +21,7 @@ from tests.client.fake_transport import FakeTransport, client_of
 from tests.support.server_process import LOOPBACK, Server
 
 FEW = ("--seconds", "60", "--count", "40")
-"""Ended by the count, however slow the machine is."""
+"""Options that end each phase by record count, however slow the machine is."""
 EMPTY = f"{0:016d}_{0:016d}"
 
 
@@ -30,11 +30,11 @@ def paths(target: str) -> list[str]:
         return [each.path for each in client.list()]
 
 
-# --- Figures.
+# --- Report
 
 
 @pytest.mark.parametrize(
-    ("values", "percent", "is_"),
+    ("values", "percent", "expected"),
     [
         ([7.0], 1, 7.0),
         ([7.0], 50, 7.0),
@@ -47,8 +47,8 @@ def paths(target: str) -> list[str]:
         ([float(number) for number in range(1, 701)], 99, 693.0),
     ],
 )
-def test_a_percentile_is_a_value_that_was_measured(values: list[float], percent: int, is_: float) -> None:
-    assert percentile(values, percent) == is_
+def test_a_percentile_is_a_value_that_was_measured(values: list[float], percent: int, expected: float) -> None:
+    assert percentile(values, percent) == expected
 
 
 MEASURED = (
@@ -84,14 +84,14 @@ def test_figures_for_programs() -> None:
     assert found["phases"][2]["recordsPerSecond"] == 0.0
 
 
-# --- Against a node.
+# --- With a real node
 
 
 @pytest.mark.integration
 def test_every_phase_is_measured_and_nothing_is_left(target: str, capfd: pytest.CaptureFixture[str]) -> None:
     assert main.main(["bench", *FEW, "--size", "10", "--target", target, "-o", "json"]) == 0
     out, err = capfd.readouterr()
-    assert err == "", "a bar is for a terminal"
+    assert err == "", "the progress bar appears only on a terminal"
     found = json.loads(out)
     assert (found["sizeBytes"], found["concurrency"], found["target"]) == (10, 32, [target])
     assert [each["phase"] for each in found["phases"]] == list(PHASES)
@@ -116,7 +116,7 @@ def test_only_some_phases_in_their_order(target: str, capfd: pytest.CaptureFixtu
 @pytest.mark.integration
 @pytest.mark.parametrize("phase", ["produce", "append", "deliver"])
 def test_an_interrupt_leaves_nothing(phase: str, server: Server) -> None:
-    # Whoever runs the tests in the background of a shell has them ignore interrupts.
+    # A background job inherits an ignored SIGINT from the shell, so restore the default handler.
     program = (
         "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler); "
         "from durable_streams_client.cli.main import main; sys.exit(main(sys.argv[1:]))"
@@ -127,7 +127,7 @@ def test_an_interrupt_leaves_nothing(phase: str, server: Server) -> None:
         try:
             with Client(target) as client:
                 while not (found := [each.path for each in client.list() if each.next_offset != EMPTY]):
-                    assert process.poll() is None, "it ended by itself"
+                    assert process.poll() is None, "the benchmark exited before the interrupt"
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=60)
         finally:
@@ -160,11 +160,11 @@ def test_somebody_who_watches_sees_how_far_it_is(server: Server) -> None:
         assert f"[==============================] 100%  {phase}: 40 records\r\n".encode() in bars
 
 
-# --- Without one.
+# --- With a fake transport
 
 
 class Shelf(FakeTransport):
-    """Takes everything at once; ``trouble`` comes of what a test names."""
+    """A transport that completes every request at once. ``trouble`` maps an operation to the error that it raises."""
 
     def __init__(self, **trouble: errors.DurableStreamError) -> None:
         super().__init__()
@@ -211,7 +211,7 @@ def test_a_stream_of_its_own_ends_by_itself() -> None:
     assert asyncio.run(bench(shelf)) == 0
     assert asyncio.run(bench(shelf)) == 0
     assert [each.ttl_s for each in shelf.created] == [3600, 3600]
-    assert len({each.path for each in shelf.created}) == 2, "no two runs have the same"
+    assert len({each.path for each in shelf.created}) == 2, "each run uses its own prefix"
     assert shelf.deleted == [each.path for each in shelf.created]
     assert len(shelf.appends) == 80
 
@@ -225,55 +225,57 @@ def test_what_is_read_is_what_was_produced(phases: tuple[str, ...]) -> None:
 
 
 def test_what_cannot_be_deleted_is_named(capsys: pytest.CaptureFixture[str]) -> None:
-    shelf = Shelf(delete=errors.UnavailableError("nobody\x1b leads"))
+    shelf = Shelf(delete=errors.UnavailableError("no\x1b leader"))
     assert asyncio.run(bench(shelf)) == 1
     out, err = capsys.readouterr()
-    assert "append" in out, "what was measured is said all the same"
+    assert "append" in out, "the results are still printed"
     (path,) = shelf.deleted
-    assert err == (f"durable-streams: warning: {path} is left behind, for an hour after its last use: nobody  leads\n")
+    assert err == (
+        f"durable-streams: warning: cannot delete {path}, which will expire an hour after its last use: no  leader\n"
+    )
 
 
 @pytest.mark.parametrize(
-    ("trouble", "deletes"),
+    ("failures", "deletes"),
     [
         ({"create": errors.PermissionDeniedError("no")}, 0),
-        ({"create": errors.OutcomeUnknownError("who knows")}, 1),
-        ({"append": errors.OutcomeUnknownError("who knows")}, 1),
+        ({"create": errors.OutcomeUnknownError("timed out")}, 1),
+        ({"append": errors.OutcomeUnknownError("timed out")}, 1),
         ({"append": errors.StreamFullError("full"), "delete": errors.StreamNotFoundError("gone")}, 1),
     ],
 )
 def test_what_may_be_there_is_deleted(
-    trouble: dict[str, errors.DurableStreamError], deletes: int, capsys: pytest.CaptureFixture[str]
+    failures: dict[str, errors.DurableStreamError], deletes: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    shelf = Shelf(**trouble)
+    shelf = Shelf(**failures)
     with pytest.raises(errors.DurableStreamError) as raised:
         asyncio.run(bench(shelf))
-    assert raised.value is next(iter(trouble.values()))
+    assert raised.value is next(iter(failures.values()))
     assert len(shelf.deleted) == deletes
     assert capsys.readouterr() == ("", "")
 
 
 def test_nobody_there_says_how_to_start_one(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.main(["bench", "--target", f"{LOOPBACK}:1"]) == 1
-    assert f"nobody listens at {LOOPBACK}:1. Next step: start a node with durable-streams serve" in (
+    assert f"cannot connect to {LOOPBACK}:1. Next step: start a node with durable-streams serve" in (
         capsys.readouterr().err
     )
 
 
 @pytest.mark.parametrize(
-    ("argv", "says"),
+    ("argv", "expected"),
     [
         (["--phase", "apend"], "invalid choice: 'apend'"),
-        (["--seconds", "0"], "'0' is not a number from 1 on"),
-        (["--concurrency", "10001"], "'10001' is more than 10000"),
-        (["--size", "1k"], "'1k' is not a number from 1 on"),
-        (["--size", "67108865"], "'67108865' is more than 67108864"),
+        (["--seconds", "0"], "'0' is not a positive integer"),
+        (["--concurrency", "10001"], "'10001' exceeds the maximum of 10000"),
+        (["--size", "1k"], "'1k' is not a positive integer"),
+        (["--size", "67108865"], "'67108865' exceeds the maximum of 67108864"),
         (["a", "b"], "unrecognized arguments: b"),
     ],
 )
-def test_bad_usage(argv: list[str], says: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main.main(["bench", *argv]) == 2
-    assert says in capsys.readouterr().err
+    assert expected in capsys.readouterr().err
 
 
 def test_help_says_that_it_writes(capsys: pytest.CaptureFixture[str]) -> None:
@@ -281,7 +283,7 @@ def test_help_says_that_it_writes(capsys: pytest.CaptureFixture[str]) -> None:
     out = capsys.readouterr().out
     assert "IT WRITES TO THE CLUSTER" in out
     assert "examples:\n  durable-streams bench\n" in out
-    assert "exit codes: 0 done" in out
+    assert "exit codes: 0 success" in out
     assert all(f"\n  {phase} " in out for phase in PHASES)
     assert main.main(["bnch"]) == 2
     assert "did you mean 'bench'?" in capsys.readouterr().err

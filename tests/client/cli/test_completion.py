@@ -126,15 +126,15 @@ def test_prints_script_and_installation_help(shell: str, capsys: pytest.CaptureF
 
 
 @pytest.mark.parametrize(
-    ("argv", "says"),
+    ("argv", "expected"),
     [
         (["completion"], "required: SHELL"),
         (["completion", "tcsh"], "invalid choice: 'tcsh'"),
         (["completions"], "did you mean 'completion'?"),
     ],
 )
-def test_bad_usage(argv: list[str], says: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main.main(argv) == 2
     out, err = capsys.readouterr()
     assert out == ""
-    assert says in err
+    assert expected in err

@@ -1,4 +1,4 @@
-"""Who a command is: what was said, or the environment, or whoever may read the cluster's auth-file."""
+"""Tests for credential resolution: flags, then the environment, then the cluster's auth file."""
 
 import argparse
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Streams as files, and back."""
+"""Tests for ``durable-streams export`` and ``import``."""
 
 import os
 import pty
@@ -41,25 +41,25 @@ def test_raw_bytes_are_what_they_are() -> None:
 
 
 @pytest.mark.parametrize(
-    ("format_", "json", "data", "says"),
+    ("format_", "json", "data", "expected"),
     [
         ("jsonl", False, b'"a"\nb\n', "line 2 is not JSON"),
         ("jsonl", False, b"7\n", "line 1 is neither a string nor"),
-        ("jsonl", False, b'{"base64": "!"}\n', "line 1: base64 is not base64"),
-        ("jsonl", False, b'{"base64": 7}\n', "line 1: base64 is not base64"),
+        ("jsonl", False, b'{"base64": "!"}\n', "line 1: invalid base64"),
+        ("jsonl", False, b'{"base64": 7}\n', "line 1: invalid base64"),
         ("jsonl", True, b"1\n{", "line 2 is not JSON"),
-        ("delimited", False, b"\x00\x00\x00\x05abc", "ends in the middle of a record, 7 bytes after"),
-        ("delimited", False, b"\xff\xff\xff\xffabc", "is this a file of length-delimited records"),
+        ("delimited", False, b"\x00\x00\x00\x05abc", "truncated record: the file ends 7 bytes after"),
+        ("delimited", False, b"\xff\xff\xff\xffabc", "is the file in the delimited format"),
     ],
 )
-def test_what_is_no_such_file_is_told(format_: str, data: bytes, says: str, *, json: bool) -> None:
+def test_what_is_no_such_file_is_told(format_: str, data: bytes, expected: str, *, json: bool) -> None:
     importer = Importer(format_, json_stream=json)
-    with pytest.raises(ValueError, match=says):
+    with pytest.raises(ValueError, match=expected):
         [*importer.feed(data), *importer.end()]
 
 
 def test_over_http_nobody_can_tell_appends_from_each_other() -> None:
-    with pytest.raises(ValueError, match="over HTTP nobody can tell appends from each other, as jsonl does"):
+    with pytest.raises(ValueError, match="format jsonl needs append boundaries, which HTTP does not preserve"):
         exported(page(BYTES, "a/b", stream=""), "jsonl")
 
 
@@ -83,17 +83,17 @@ def test_a_stream_goes_to_a_file_and_to_another_cluster(
         assert main.main(["import", "copy", str(file), "--json", "--close", *target]) == 0
         assert main.main(["read", "copy", *target]) == 0
         assert capfdbinary.readouterr().out == file.read_bytes()
-        assert main.main(["import", "copy", str(file), *target]) == 1, "it is closed"
+        assert main.main(["import", "copy", str(file), *target]) == 1, "the stream is closed"
         assert main.main(["import", "none", str(file), *target]) == 3
         assert main.main(["import", "new", str(tmp_path / "none"), "--json", *target]) == 1
         err = capfdbinary.readouterr().err.decode()
         assert f"{tmp_path}/none: No such file or directory" in err
-        assert "none is not there: to make it, say of which type it is, with --json or --content-type" in err
+        assert "stream none does not exist: to create it, pass --json or --content-type" in err
     file.write_bytes(b"1\nnonsense\n")
     assert main.main(["import", path, str(file)]) == 1
     said = b"line 2 is not JSON"
     assert said in (err_bytes := capfdbinary.readouterr().err)
-    assert b"The 1 records before are stored" in err_bytes
+    assert b"The first 1 record(s) were stored" in err_bytes
     assert main.main(["read", path]) == 0
     assert capfdbinary.readouterr().out.endswith(b'{"n": 2}\n1\n')
     file.write_bytes(b"nonsense\n")

@@ -1,4 +1,4 @@
-"""The commands that a shell user types, against a node."""
+"""Tests for the stream commands, against a real node."""
 
 import io
 import json
@@ -46,8 +46,8 @@ def run(target: str, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.Captur
 
 def test_a_streams_life(run: Run) -> None:
     path = uuid4().hex
-    assert run("create", path, "--json", "--ttl", "1h") == (0, f"made: {path} (application/json)\n", "")
-    assert run("create", path, "--json", "--ttl", "1h")[1].startswith("was there")
+    assert run("create", path, "--json", "--ttl", "1h") == (0, f"created: {path} (application/json)\n", "")
+    assert run("create", path, "--json", "--ttl", "1h")[1].startswith("already exists")
     code, first, _ = run("append", path, '{"say": "hi"}')
     assert (code, len(first)) == (0, 34)
     run("write", path, "--batch-json", '[1, {"a":"b"}]')
@@ -82,14 +82,15 @@ def test_bytes_are_what_was_typed_or_piped(run: Run) -> None:
     run("append", path, "--create", r"one\ttwo", r"three\n")
     run("append", path, "--close", stdin=b"\\n stays\n")
     assert run("read", path)[1] == "one\ttwo three\n\\n stays\n"
-    assert run("tail", path, "--offset", "-1")[1] == "one\ttwo three\n\\n stays\n", "it is closed: tail ends"
+    assert run("tail", path, "--offset", "-1")[1] == "one\ttwo three\n\\n stays\n", "tail exits on a closed stream"
     binary = uuid4().hex
     run("append", binary, "--create", "--content-type", "application/octet-stream", stdin=b"\xff\x00")
     assert json.loads(run("read", binary, "-o", "json")[1])["base64"] == "/wA="
     assert run("append", path, "x")[0] == 1
     assert run("append", binary, "--if-match", f"{9:016d}_{9:016d}", "x")[0] == 1
     for other in ("--close", "--lines"):
-        assert run("append", binary, "--if-match", f"{9:016d}_{9:016d}", other, stdin=b"")[0] == 2, "not looked at"
+        code, _, _ = run("append", binary, "--if-match", f"{9:016d}_{9:016d}", other, stdin=b"")
+        assert code == 2, "--if-match must not be silently ignored"
     assert run("head", binary, "-o", "json")[0] == 0
     assert run("append", binary, "--seq", "b", "x")[0] == 0
     assert run("append", binary, "--seq", "a", "x")[0] == 1
@@ -106,7 +107,7 @@ def test_each_line_is_a_record(run: Run) -> None:
 
 
 @pytest.mark.parametrize(
-    ("argv", "code", "says"),
+    ("argv", "code", "expected"),
     [
         (["read", "no/such"], 3, "no/such: no stream at this path"),
         (["append", "no/such", "x"], 3, "no/such: "),
@@ -115,20 +116,20 @@ def test_each_line_is_a_record(run: Run) -> None:
         (["append", "x", "--content-type", "nonsense", "--create", "y"], 1, "must be type/subtype"),
         (["read", "x", "--offset", "7"], 1, "offset must be -1, now, or an offset"),
         (["create", "a//b"], 1, "path has an empty segment"),
-        (["create", "x", "--ttl", "1"], 2, "'1' is not a time: write 500ms"),
-        (["create", "x", "--expires-at", "tomorrow"], 2, "is not a time with its zone"),
+        (["create", "x", "--ttl", "1"], 2, "'1' is not a valid duration (examples: 500ms"),
+        (["create", "x", "--expires-at", "tomorrow"], 2, "is not a timestamp with a time zone"),
         (["create", "x", "--target", "nonsense"], 2, "'nonsense' is not HOST:PORT of a node's --grpc listener"),
         (["create"], 2, "required: PATH"),
-        (["list", "--limit", "0"], 2, "'0' is not a number from 1 on"),
-        (["create", "x", "--expires-at", "1960-01-01T00:00:00Z"], 2, "is not a time from 1970 to 9999"),
+        (["list", "--limit", "0"], 2, "'0' is not a positive integer"),
+        (["create", "x", "--expires-at", "1960-01-01T00:00:00Z"], 2, "the year must be from 1970 to 9999"),
         (["append", "x", "--create", "--json", "[" * 100_000], 2, "DATA is not JSON: nested too deeply"),
         (["reed", "x"], 2, "did you mean 'read'?"),
     ],
 )
-def test_what_is_wrong_is_said(run: Run, argv: list[str], code: int, says: str) -> None:
+def test_what_is_wrong_is_said(run: Run, argv: list[str], code: int, expected: str) -> None:
     got, out, err = run(*argv)
     assert (got, out) == (code, "")
-    assert says in err
+    assert expected in err
     assert "Traceback" not in err
 
 
@@ -140,7 +141,7 @@ def test_what_utf8_cannot_say_is_escaped(run: Run) -> None:
 
 
 def test_an_interrupt_ends_it_while_nothing_comes(server: Server) -> None:
-    # Whoever runs the tests in the background of a shell has them ignore interrupts.
+    # A background job inherits an ignored SIGINT from the shell, so restore the default handler.
     program = (
         "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler); "
         "from durable_streams_client.cli.main import main; sys.exit(main(sys.argv[1:]))"
@@ -163,7 +164,7 @@ def test_an_interrupt_ends_it_while_nothing_comes(server: Server) -> None:
 def test_nobody_there_says_how_to_start_one(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     code, _, err = run("read", "x", "--target", f"{LOOPBACK}:1")
     assert code == 1
-    assert f"nobody listens at {LOOPBACK}:1. Next step: start a node with durable-streams serve" in err
+    assert f"cannot connect to {LOOPBACK}:1. Next step: start a node with durable-streams serve" in err
     monkeypatch.setenv("DURABLE_STREAMS_TARGET", "nonsense")
     assert "environment DURABLE_STREAMS_TARGET" in run("read", "x")[2]
 
@@ -180,10 +181,10 @@ def test_what_comes_is_seen_by_a_reader_that_may_leave(server: Server) -> None:
             subprocess.run(append, check=True, capture_output=True)
         assert reader.stdout is not None
         assert reader.stdout.readline() == "0\n"
-        # head has left; tail notices with the next message, at the latest.
+        # head has exited. tail notices the closed pipe when it writes the next message, at the latest.
         while reader.poll() is None:
             subprocess.run(append, check=True, capture_output=True)
-        # Not communicate(): what came with the line before waits in the file, past which that would read.
+        # Avoid communicate(): it would bypass the data that readline() has already buffered.
         assert reader.stderr is not None
         assert (reader.stdout.read(), reader.stderr.read()) == ("exit 0\n", "")
 
@@ -196,4 +197,4 @@ def test_help_has_an_example(command: str, capsys: pytest.CaptureFixture[str]) -
     out = capsys.readouterr().out
     assert f"usage: durable-streams {command}" in out
     assert "examples:\n  durable-streams " in out
-    assert "exit codes: 0 done" in out
+    assert "exit codes: 0 success" in out

@@ -1,4 +1,4 @@
-"""Subscriptions from a shell, against a node."""
+"""Tests for ``durable-streams sub``, against a real node."""
 
 import json
 from collections.abc import Callable
@@ -33,13 +33,13 @@ def test_work_is_done_by_a_command(run: Run, tmp_path: Path) -> None:
     name = uuid4().hex
     assert run("sub", "create", name, f"{name}/*", "--lease", "5s")[:2] == (
         0,
-        f"{name}: active, nothing to do; workers, by wakes/{name}\nno streams yet\n",
+        f"{name}: active, idle; delivery: wake stream wakes/{name}\nno linked streams\n",
     )
     run("append", f"{name}/a", "--create", "one\\n")
     run("create", f"{name}/b", "--json")
     run("append", f"{name}/b", "--json", '{"n": 1}')
     run("append", f"{name}/b", "--json", '{"n": 2}')
-    assert "there is something to do" in run("sub", "list")[1]
+    assert any(name in row and " pending " in row for row in run("sub", "list")[1].splitlines())
     found = tmp_path / "found"
     script = f'echo "$DURABLE_STREAMS_PATH" >> {found}; cat >> {found}'
     assert run("sub", "work", name, "--idle", "100ms", "--", "sh", "-c", script) == (0, "", "")
@@ -48,11 +48,12 @@ def test_work_is_done_by_a_command(run: Run, tmp_path: Path) -> None:
     assert f'{name}/b\n{{"n": 1}}\n{{"n": 2}}\n' in pieces
     run("append", f"{name}/b", "--json", "3")
     code, _, said = run("sub", "work", name, "--idle", "100ms", "--", "false")
-    assert (code, said) == (1, f"durable-streams: error: false ended with 1, for {name}/b\n")
-    assert run("sub", "work", "--wake-stream", f"wakes/{name}", "--idle", "1s") == (0, "3\n", ""), "it was given back"
+    assert (code, said) == (1, f"durable-streams: error: false exited with code 1 while processing {name}/b\n")
+    retried = run("sub", "work", "--wake-stream", f"wakes/{name}", "--idle", "1s")
+    assert retried == (0, "3\n", ""), "the failed item was released"
     shown = run("sub", "show", name)[1]
     assert f"{name}/a" in shown
-    assert "nothing to do" in shown
+    assert ", idle; " in shown
 
 
 def test_one_is_shown_changed_and_deleted(run: Run) -> None:
@@ -61,7 +62,7 @@ def test_one_is_shown_changed_and_deleted(run: Run) -> None:
     assert run("sub", "link", name, f"{name}-2", f"{name}-3") == (0, "", "")
     assert run("sub", "unlink", name, f"{name}-1") == (0, "", "")
     shown = json.loads(run("sub", "show", name, "-o", "json")[1])
-    assert [each["path"] for each in shown["streams"]] == [f"{name}-2", f"{name}-3"]
+    assert [stream["path"] for stream in shown["streams"]] == [f"{name}-2", f"{name}-3"]
     assert (shown["webhook"], shown["lease_s"]) == ("https://worker.test/", 30)
     assert name in [each["id"] for each in json.loads(run("sub", "list", "-o", "json")[1])]
     assert run("sub", "delete", name) == (0, "", "")
@@ -76,4 +77,4 @@ def test_what_cannot_be(run: Run) -> None:
     assert run("sub")[0] == 2
     assert run("sub", "work")[0] == 2
     assert run("sub", "work", "x", "--wake-stream", "y")[0] == 2
-    assert "is for durable-streams sub work" in run("sub", "list", "--", "x")[2]
+    assert "is valid only with durable-streams sub work" in run("sub", "list", "--", "x")[2]

@@ -1,4 +1,4 @@
-"""``durable-streams gateway`` as processes: what it refuses, how several share a port, and that none stays."""
+"""Tests for ``durable-streams gateway`` as a process: usage errors, workers that share a port, and shutdown."""
 
 import contextlib
 import os
@@ -22,7 +22,7 @@ TEXT = {"Content-Type": "text/plain"}
 ANY = f"{LOOPBACK}:0"
 
 
-# --- Before anything is started.
+# --- Usage
 
 
 def test_help(capsys: pytest.CaptureFixture[str]) -> None:
@@ -35,7 +35,7 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
         "(default 127.0.0.1:4537)",
         "--sse-lifetime TIME",
         "examples:",
-        "exit codes: 0 clean, 1 a fault, 2 bad usage",
+        "exit codes: 0 clean shutdown, 1 failure, 2 usage or configuration error",
     ):
         assert text in said
     for text in ("--data-dir DIR", "--worker NUMBER", "--worker WORKER", "--token"):
@@ -45,13 +45,16 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("argv", "says"),
+    ("argv", "expected"),
     [
         (["--targt", "a:1"], "flag --targt: unknown setting 'targt'; did you mean 'target'?"),
         (["--worker-s", "2"], "did you mean 'workers'?"),
         (["--data-dir", "x"], "flag --data-dir: unknown setting 'data-dir'\n"),
-        (["--token", "x"], "flag --token: give it as DURABLE_STREAMS_TOKEN in the environment, or in the file\n"),
-        (["--log.format=json"], "flag --log.format: give it as DURABLE_STREAMS_LOG_FORMAT in the environment"),
+        (
+            ["--token", "x"],
+            "flag --token: this setting has no flag; set DURABLE_STREAMS_TOKEN or use the config file\n",
+        ),
+        (["--log.format=json"], "flag --log.format: this setting has no flag; set DURABLE_STREAMS_LOG_FORMAT"),
         (["a:1"], "unexpected argument 'a:1'"),
         (["--target"], "argument --target: expected one argument"),
         (["--target", "http://a:1"], "'http://a:1' is a URL: a gateway speaks gRPC to nodes"),
@@ -63,14 +66,14 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
         (["--config", "nowhere.toml"], "flag --config: cannot read nowhere.toml"),
     ],
 )
-def test_bad_usage(argv: list[str], says: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["gateway", *argv]) == 2
     out, err = capsys.readouterr()
-    assert says in err
+    assert expected in err
     assert out == ""
 
 
-# --- In front of a node.
+# --- In front of a real node
 
 
 @pytest.fixture(scope="module")
@@ -85,7 +88,7 @@ def gateway(node: Server, folder: Path, *arguments: str) -> GatewayServer:
 
 
 class Said:
-    """What a ready line says."""
+    """The parsed ready line of a gateway."""
 
     def __init__(self, server: GatewayServer) -> None:
         assert server.process is not None
@@ -115,7 +118,7 @@ def test_what_it_is_told_by_file_and_environment(node: Server, tmp_path: Path) -
         f'target = ["{target}"]\nsse-lifetime = "200ms"\nworkers = "2"\n[log]\nformat = "json"\n'
     )
 
-    class Told(GatewayServer):
+    class ConfiguredGateway(GatewayServer):
         def command(self) -> list[str]:
             before, after = super().command(), ["--config", str(tmp_path / "gateway.toml")]
             at = before.index("--target")
@@ -125,10 +128,10 @@ def test_what_it_is_told_by_file_and_environment(node: Server, tmp_path: Path) -
             told = {"WORKERS": "1", "PUBLIC_URL": "https://a.example/b", "TYPO": "1"}
             return super().environment() | {f"DURABLE_STREAMS_{name}": value for name, value in told.items()}
 
-    with running(Told(tmp_path, [])) as server:
-        assert httpx.put(server.stream("told"), headers=TEXT).headers["location"].startswith("https://a.example/b/v1")
+    with running(ConfiguredGateway(tmp_path, [])) as server:
+        assert httpx.put(server.stream("new"), headers=TEXT).headers["location"].startswith("https://a.example/b/v1")
         answer = httpx.get(server.stream("s"), params={"offset": "-1", "live": "sse"})
-        assert answer.text.endswith("}\n\n"), "it ended by its lifetime"
+        assert answer.text.endswith("}\n\n"), "sse-lifetime ended the response"
         assert server.process is not None
         assert '"ignored unknown environment variables: DURABLE_STREAMS_TYPO' in server.process.errors
 
@@ -138,16 +141,16 @@ def test_without_a_cluster_it_waits_and_says_so(tmp_path: Path) -> None:
     server = GatewayServer(tmp_path, [f"{LOOPBACK}:{nowhere}"])
     process = server.launch()
     try:
-        said: list[httpx.Response] = []
+        responses: list[httpx.Response] = []
 
         def answers() -> bool:
             with contextlib.suppress(httpx.TransportError):
-                said.append(httpx.get(f"{server.ops_url}/readyz"))
-            return bool(said) and "Next step" in said[-1].text
+                responses.append(httpx.get(f"{server.ops_url}/readyz"))
+            return bool(responses) and "Next step" in responses[-1].text
 
-        until(answers, "it says nothing")
-        assert {each.status_code for each in said} == {503}
-        assert f"{LOOPBACK}:{nowhere}" in said[-1].text
+        until(answers, "/readyz did not explain the problem")
+        assert {response.status_code for response in responses} == {503}
+        assert f"{LOOPBACK}:{nowhere}" in responses[-1].text
         assert process.terminate() == 0
         assert process.said == []
     finally:
@@ -173,16 +176,16 @@ def test_an_ops_port_of_one_worker_that_is_in_use_ends_all(node: Server, tmp_pat
         process = server.launch()
         assert process.wait() == 2
     assert f"ops: cannot listen on {LOOPBACK}:{server.ports['ops'] + 1}: the address is in use" in process.errors
-    assert "worker 1 could not start (exit code 2): its last line says why" in process.errors.splitlines()[-1]
+    assert "worker 1 could not start (exit code 2): see its last log line" in process.errors.splitlines()[-1]
     for name in ("http", "ops"):
         socket.create_server((LOOPBACK, server.ports[name])).close()
 
 
-# --- Several.
+# --- Multiple workers
 
 
 def requests(ops: str) -> int:
-    """How many requests one worker answered."""
+    """Return the number of requests that one worker has served."""
     said = httpx.get(f"{ops}/metrics").text
     return int(sum(map(float, re.findall(r"^durable_streams_http_requests_total{.*} (\S+)$", said, re.MULTILINE))))
 
@@ -195,10 +198,10 @@ def test_two_share_the_port(node: Server, tmp_path: Path) -> None:
         assert len(set(said.pids)) == 2
 
         def both() -> bool:
-            assert httpx.get(said.stream).text == "one"  # A connection of its own.
+            assert httpx.get(said.stream).text == "one"  # Each request opens a new connection.
             return all(requests(ops) for ops in said.ops)
 
-        until(both, "one of them is given nothing")
+        until(both, "one worker received no requests")
     until_gone(said.pids)
 
 
@@ -218,16 +221,16 @@ def test_one_that_is_killed_is_started_again(node: Server, tmp_path: Path) -> No
         until_gone([said.pids[0]])
 
         def is_back() -> bool:
-            # What the dead one had not accepted is gone with it; what comes now goes to the other.
+            # Connections queued for the killed worker are lost. New ones go to the other worker.
             assert httpx.get(said.stream).text == "one"
             assert httpx.get(f"{said.ops[1]}/readyz").status_code == 200
             with contextlib.suppress(httpx.TransportError):
                 return requests(said.ops[0]) > 0
             return False
 
-        until(is_back, "it does not come back")
+        until(is_back, "the worker was not restarted")
         assert server.process is not None
-        assert "worker 0 ended (signal 9), and is started again" in server.process.errors
+        assert "worker exited; restarting worker=0 status=signal 9" in server.process.errors
         assert os.path.exists(f"/proc/{said.pids[1]}")
 
 
@@ -259,7 +262,7 @@ def test_a_stop_ends_live_reads_with_a_control_event(workers: str, node: Server,
             assert server.process is not None
             os.kill(server.process.pid, signal.SIGTERM)
             for lines in reads:
-                assert "event: control" in "".join(lines), "a whole answer"
+                assert "event: control" in "".join(lines), "the response must end with a control event"
             assert server.process.wait() == 0
     until_gone(pids)
     assert server.process.errors.count("draining") >= int(workers)
@@ -272,7 +275,7 @@ def test_two_signals_end_it_at_once(tmp_path: Path, node: Server) -> None:
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     os.kill(process.pid, signal.SIGTERM)
-    until(lambda: "draining; a second signal ends at once" in process.errors, "it does not drain")
+    until(lambda: "draining; a second signal exits immediately" in process.errors, "the gateway did not start draining")
     os.kill(process.pid, signal.SIGTERM)
     try:
         assert process.wait() == 1

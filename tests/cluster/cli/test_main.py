@@ -1,4 +1,4 @@
-"""The command: exit codes, the ready line, signals, and what it says when the cluster is not installed."""
+"""Tests for the entry point and ``serve``: exit codes, the ready line, signals, and the base install."""
 
 import asyncio
 import gc
@@ -27,7 +27,7 @@ Ready = Callable[[Addresses], None]
 
 @pytest.fixture(autouse=True)
 def _process_logging() -> Iterator[None]:
-    """Serving sets up logging for the whole process; put it back."""
+    """Restore the process-wide logging configuration, which ``serve`` replaces."""
     root = logging.getLogger()
     before = (root.handlers[:], root.level, logging.raiseExceptions)
     yield
@@ -35,7 +35,7 @@ def _process_logging() -> Iterator[None]:
 
 
 class FakeNode:
-    """A node that is ready at once; then ends as the test says."""
+    """A node that is ready at once, then sends itself ``signals`` and raises ``end``, if given."""
 
     def __init__(self, end: BaseException | None = None, signals: tuple[int, ...] = ()) -> None:
         self.end, self.signals = end, signals
@@ -70,7 +70,7 @@ def test_a_signal_drains_and_ends_cleanly(number: int, capsys: pytest.CaptureFix
     assert node.drained
     out, err = capsys.readouterr()
     assert out == "ready http=127.0.0.1:1111 ops=[::1]:2222 node=n7 data=/tmp/my data\n"
-    assert f"{signal.Signals(number).name}: draining" in err
+    assert f"draining; a second signal exits immediately signal={signal.Signals(number).name}" in err
 
 
 def test_the_ready_line_names_every_open_listener() -> None:
@@ -84,7 +84,7 @@ def test_the_ready_line_names_every_open_listener() -> None:
 
 
 @pytest.mark.parametrize(
-    ("end", "code", "says"),
+    ("error", "code", "expected"),
     [
         (DataDirLocked("./data is held by process 7"), 2, "error: ./data is held by process 7"),
         (ConfigError("http: cannot listen"), 2, "error: http: cannot listen"),
@@ -93,9 +93,9 @@ def test_the_ready_line_names_every_open_listener() -> None:
         (AssertionError(), 1, "error: AssertionError"),
     ],
 )
-def test_a_node_that_fails(end: Exception, code: int, says: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run("serve", node=FakeNode(end)) == code
-    assert capsys.readouterr().err == f"durable-streams: {says}\n"
+def test_a_node_that_fails(error: Exception, code: int, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run("serve", node=FakeNode(error)) == code
+    assert capsys.readouterr().err == f"durable-streams: {expected}\n"
 
 
 def test_a_failure_has_its_traceback_at_debug_only(capsys: pytest.CaptureFixture[str]) -> None:
@@ -103,12 +103,14 @@ def test_a_failure_has_its_traceback_at_debug_only(capsys: pytest.CaptureFixture
     assert run("serve", node=FakeNode(CorruptData("bad")), environ=environ) == 1
     rows = capsys.readouterr().err.splitlines()
     assert any("Traceback" in row for row in rows)
-    assert '"message": "CorruptData: bad"' in rows[-1]
+    assert '"message": "fatal error", "error": "CorruptData: bad"' in rows[-1]
 
 
 def test_warnings_reach_the_log(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("serve", environ={"DURABLE_STREAMS_HTPP": "x"}) == 0
-    assert "WARNING cli.process: ignored unknown environment variables: DURABLE_STREAMS_HTPP" in capsys.readouterr().err
+    err = capsys.readouterr().err
+    assert "WARNING cli.process: configuration warning detail=ignored unknown environment variables: " in err
+    assert "DURABLE_STREAMS_HTPP" in err
 
 
 def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path: Path) -> None:
@@ -122,7 +124,7 @@ def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(
-    ("argv", "says"),
+    ("argv", "expected"),
     [
         (["serve", "--htpp", "x"], "flag --htpp: unknown setting 'htpp'; did you mean 'http'?"),
         (["serve", "--data", "x"], "flag --data: unknown setting 'data'"),
@@ -136,10 +138,10 @@ def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path: Path) -
         (["config", "chekc"], "invalid choice: 'chekc'"),
     ],
 )
-def test_bad_usage(argv: list[str], says: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(*argv) == 2
     out, err = capsys.readouterr()
-    assert says in err
+    assert expected in err
     assert out == ""
 
 
@@ -206,11 +208,11 @@ def test_a_second_signal_ends_at_once() -> None:
         assert "draining" in process.stderr.readline()
         process.send_signal(signal.SIGTERM)
         assert process.wait(10) == 1
-        assert "ending at once" in process.stderr.read()
+        assert "exiting immediately" in process.stderr.read()
 
 
 class Gone(io.StringIO):
-    """A terminal that was closed."""
+    """A stream whose terminal has been closed."""
 
     def write(self, _: str) -> int:
         raise OSError(5, "Input/output error")
@@ -236,11 +238,11 @@ def test_what_is_closed_at_the_start_gets_no_other_file() -> None:
     assert int(begun.stderr) > 2
 
 
-# --- Open files.
+# --- Open-file limit
 
 
 class System:
-    """What the operating system allows, in place of this process's own limits."""
+    """A stand-in for the process's resource limits. If ``fixed`` is set, they cannot be changed."""
 
     def __init__(self, soft: int, hard: int, *, fixed: bool = False) -> None:
         self.limits, self.fixed = (soft, hard), fixed
@@ -254,17 +256,17 @@ class System:
         self.limits = limits
 
 
-def serve_within(monkeypatch: pytest.MonkeyPatch, system: System, *argv: str) -> tuple[int, int | None]:
-    """The exit code, and how many connections the node was told."""
-    monkeypatch.setattr(resource, "getrlimit", system.getrlimit)
-    monkeypatch.setattr(resource, "setrlimit", system.setrlimit)
+def serve_within(monkeypatch: pytest.MonkeyPatch, rlimits: System, *argv: str) -> tuple[int, int | None]:
+    """Run ``serve`` under the given limits. Return the exit code and the node's connection limit."""
+    monkeypatch.setattr(resource, "getrlimit", rlimits.getrlimit)
+    monkeypatch.setattr(resource, "setrlimit", rlimits.setrlimit)
     node = FakeNode()
     code = run("serve", *argv, node=node)
     return code, node.config and node.config.limits.max_connections
 
 
 @pytest.mark.parametrize(
-    ("system", "after"),
+    ("rlimits", "expected"),
     [
         (System(1024, 524_288), (12_104, 524_288)),
         (System(1024, resource.RLIM_INFINITY), (12_104, resource.RLIM_INFINITY)),
@@ -273,39 +275,39 @@ def serve_within(monkeypatch: pytest.MonkeyPatch, system: System, *argv: str) ->
     ],
 )
 def test_the_limit_of_open_files_is_raised_to_what_is_needed(
-    system: System, after: tuple[int, int], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    rlimits: System, expected: tuple[int, int], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert serve_within(monkeypatch, system) == (0, 10_000)
-    assert system.limits == after
+    assert serve_within(monkeypatch, rlimits) == (0, 10_000)
+    assert rlimits.limits == expected
     assert capsys.readouterr().err == ""
 
 
 @pytest.mark.parametrize(
-    ("system", "argv", "connections", "says"),
+    ("rlimits", "argv", "connections", "expected"),
     [
         (
             System(1024, 4096),
             (),
             2660,
-            "WARNING cli.process: the system allows this process 4096 open files, and 848 are for the process itself: "
-            "that leaves room for 2660 connections, not 10000; one more is refused with 503. For all of them, raise "
-            "the limit to 12104 (ulimit -n in a shell, LimitNOFILE= in a systemd unit) and start again\n",
+            "WARNING cli.process: open-file limit is too low; reducing max connections and rejecting the excess with "
+            "503 open_file_limit=4096 reserved_files=848 max_connections=2660 configured_connections=10000 "
+            "hint=raise the limit to 12104 (ulimit -n in a shell, LimitNOFILE= in a systemd unit) and restart\n",
         ),
-        (System(1024, 524_288, fixed=True), (), 142, "allows this process 1024 open files"),
-        (System(1024, 1024), ("--in-memory",), 551, "and 336 are for the process itself"),
+        (System(1024, 524_288, fixed=True), (), 142, " open_file_limit=1024 "),
+        (System(1024, 1024), ("--in-memory",), 551, " reserved_files=336 "),
     ],
 )
 def test_fewer_open_files_are_fewer_connections(
-    system: System,
+    rlimits: System,
     argv: tuple[str, ...],
     connections: int,
-    says: str,
+    expected: str,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    assert serve_within(monkeypatch, system, *argv) == (0, connections)
+    assert serve_within(monkeypatch, rlimits, *argv) == (0, connections)
     err = capsys.readouterr().err
-    assert says in err
+    assert expected in err
     assert err.count("\n") == 1
 
 
@@ -314,13 +316,13 @@ def test_too_few_open_files_for_any_use_are_refused(
 ) -> None:
     assert serve_within(monkeypatch, System(256, 900)) == (2, None)
     assert capsys.readouterr().err == (
-        "durable-streams: error: the system allows this process 900 open files, and 848 are for the process itself: "
-        "that leaves room for 20 connections, not 10000, and at least 64 must fit; raise the limit to 12104 (ulimit -n "
-        "in a shell, LimitNOFILE= in a systemd unit) and start again\n"
+        "durable-streams: error: the open-file limit of 900 is too low: 848 files are reserved for internal use, "
+        "which leaves 20 of 10000 connections, and at least 64 are required; raise the limit to 12104 (ulimit -n "
+        "in a shell, LimitNOFILE= in a systemd unit) and restart\n"
     )
 
 
-# --- The command that users type.
+# --- Entry point
 
 
 def test_help_and_version(capsys: pytest.CaptureFixture[str]) -> None:
@@ -353,7 +355,7 @@ sys.exit(main(sys.argv[1:]))
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("argv", "code", "says"),
+    ("argv", "code", "expected"),
     [
         (["serve", "--in-memory"], 2, "pip install 'durable-streams-cluster[cluster]'"),
         (["cluster", "up"], 2, "pip install 'durable-streams-cluster[cluster]'"),
@@ -363,8 +365,8 @@ sys.exit(main(sys.argv[1:]))
         (["completion", "zsh"], 0, "#compdef durable-streams"),
     ],
 )
-def test_the_base_install(argv: list[str], code: int, says: str) -> None:
-    """It has the whole package and none of what the ``[cluster]`` extra brings."""
+def test_the_base_install(argv: list[str], code: int, expected: str) -> None:
+    """The base install has both packages, but none of the dependencies of the ``[cluster]`` extra."""
     done = subprocess.run(
         [sys.executable, "-c", BASE_INSTALL, *argv],
         env=clean_environment(),
@@ -373,7 +375,7 @@ def test_the_base_install(argv: list[str], code: int, says: str) -> None:
         check=False,
     )
     assert (done.returncode, "Traceback" in done.stderr) == (code, False)
-    assert says in done.stdout + done.stderr
+    assert expected in done.stdout + done.stderr
 
 
 @pytest.mark.integration
@@ -409,7 +411,7 @@ def test_the_collector_leaves_alone_what_the_start_made() -> None:
         process._spare_collector()
         assert gc.get_freeze_count() > 1000
         assert gc.isenabled()
-        assert gc.get_threshold() > (700, 10, 10), "seldom, but not never"
+        assert gc.get_threshold() > (700, 10, 10), "collections are rarer, but still enabled"
     finally:
         gc.set_threshold(*before)
         gc.unfreeze()

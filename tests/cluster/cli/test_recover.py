@@ -1,4 +1,4 @@
-"""``admin recover`` asks before it does anything: whoever types the id of the cluster means that one."""
+"""Tests for the confirmation and error handling of ``admin recover``, with a fake recovery."""
 
 import io
 from collections.abc import Callable
@@ -21,7 +21,7 @@ HELD = Held(Term(3), LAST, LAST, Membership(tuple(Member(NodeId(f"n{number}"), n
 
 
 class Terminal(io.StringIO):
-    """Somebody types."""
+    """Standard input that reports itself as a terminal."""
 
     def isatty(self) -> bool:
         return True
@@ -29,7 +29,7 @@ class Terminal(io.StringIO):
 
 @pytest.fixture
 def recovered(monkeypatch: pytest.MonkeyPatch) -> list[Found]:
-    """What was recovered."""
+    """Replace the inspection and the recovery with fakes, and return the list of recovered directories."""
     done: list[Found] = []
 
     def recover(found: Found, _: Callable[[int], int]) -> Recovered:
@@ -52,11 +52,11 @@ def test_the_id_is_typed(
     monkeypatch.setattr("sys.stdin", Terminal(typed))
     assert main(["admin", "recover", "--unsafe", "/n1/", "/n1"], environ={}) == code
     out, err = capsys.readouterr()
-    assert "WARNING: this ends cluster c-old" in err
-    assert "type the id of the cluster that ends (c-old): " in err
-    assert "STATE\n/n1" in out, "what it is about is shown before"
+    assert "WARNING: this replaces cluster c-old" in err
+    assert "type the ID of the old cluster (c-old): " in err
+    assert "STATE\n/n1" in out, "the table is printed before the prompt"
     assert [found.directory for found in recovered] == ([] if code else [str(Path("/n1"))])
-    assert ("/n1 is of cluster c-new now" in out) is (code == 0)
+    assert ("/n1 now belongs to cluster c-new" in out) is (code == 0)
     assert ("Nothing was changed" in err) is (code == 1)
 
 
@@ -72,8 +72,8 @@ def test_a_file_that_the_next_start_writes_is_a_warning(
     assert main(["admin", "recover", "--unsafe", "--yes", "c-old", "/n1"], environ={}) == 0
     out, err = capsys.readouterr()
     assert recovered
-    assert "/n1 is of cluster c-new now" in out
-    assert "WARNING: recovered; the next start writes the file 'identity', which failed here: identity cannot be" in err
+    assert "/n1 now belongs to cluster c-new" in out
+    assert "WARNING: recovered, but the file 'identity' will be written at the next start: identity cannot be" in err
 
 
 @pytest.mark.parametrize("flags", [[], ["--unsafe", "--yes", "c-old"]])
@@ -84,11 +84,11 @@ def test_while_one_cannot_be_read_nothing_is_offered(
 
     def look(path: Path) -> Found:
         if path.name != "n1":
-            raise StorageError(f"whether {path} is sound cannot be told")
+            raise StorageError(f"cannot read {path}")
         return sound(path)
 
     monkeypatch.setattr(cli_recover, "look", look)
     assert main(["admin", "recover", *flags, "/n1", "/n2", "/n3"], environ={}) == 1
     out, err = capsys.readouterr()
-    assert (out, err) == ("", "durable-streams: error: whether /n2 is sound cannot be told\n")
+    assert (out, err) == ("", "durable-streams: error: cannot read /n2\n")
     assert not recovered

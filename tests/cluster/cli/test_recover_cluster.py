@@ -1,4 +1,4 @@
-"""``durable-streams admin recover``: three nodes of which two are damaged, and what goes on from the third."""
+"""Tests for ``durable-streams admin recover`` on a real cluster in which two of three nodes are corrupt."""
 
 import contextlib
 import io
@@ -20,7 +20,7 @@ WORDS = [f"word {number}; " for number in range(40)]
 
 
 def recover(*argv: str, code: int = 0) -> tuple[str, str]:
-    """What it prints, on standard output and on standard error."""
+    """Run ``admin recover``, check its exit code, and return its standard output and standard error."""
     out, err = io.StringIO(), io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         ended = command.main(["admin", "recover", *argv])
@@ -28,7 +28,7 @@ def recover(*argv: str, code: int = 0) -> tuple[str, str]:
     return out.getvalue(), err.getvalue()
 
 
-# --- Arguments.
+# --- Usage
 
 
 def test_help(capsys: pytest.CaptureFixture[str]) -> None:
@@ -41,24 +41,24 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("argv", "says"),
+    ("argv", "expected"),
     [
         ([], "required: DIR"),
-        (["x", "--yes", "c-1"], "--yes confirms nothing without --unsafe"),
+        (["x", "--yes", "c-1"], "--yes requires --unsafe"),
         (["x", "--target", "a:1"], "unrecognized arguments: --target a:1"),
         (["nowhere"], "error: nowhere is no data directory"),
     ],
 )
-def test_bad_usage(argv: list[str], says: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["admin", "recover", *argv]) == 2
-    assert says in capsys.readouterr().err
+    assert expected in capsys.readouterr().err
 
 
-# --- Three nodes.
+# --- Recovery of a three-node cluster
 
 
 def damage(data: Path) -> None:
-    """Flip a bit in the middle of every write-ahead log and table: what open refuses."""
+    """Flip a bit in the middle of every WAL, SST and MANIFEST file, so that the store fails to open."""
     for each in [*(data / "db").glob("*.log"), *(data / "db").glob("*.sst"), *(data / "db").glob("MANIFEST-*")]:
         content = bytearray(each.read_bytes())
         if content:
@@ -68,7 +68,7 @@ def damage(data: Path) -> None:
 
 @contextlib.contextmanager
 def serving(server: Server) -> Iterator[Server]:
-    """A process that may never be ready; none is left."""
+    """Launch a node without waiting for readiness, and kill it on exit."""
     process = server.launch()
     try:
         yield server
@@ -78,7 +78,7 @@ def serving(server: Server) -> Iterator[Server]:
 
 
 def not_ready(server: Server) -> str:
-    """What /readyz says against it, once it answers."""
+    """Wait until startup is over and return the reason that /readyz gives for being not ready."""
     assert server.process is not None
     for _ in range(int(READY_LIMIT * 10)):
         with contextlib.suppress(httpx.TransportError):
@@ -88,12 +88,12 @@ def not_ready(server: Server) -> str:
                 return answer.text
         with contextlib.suppress(AssertionError):
             server.process.wait_line("ready ", 0.1)
-            raise AssertionError("it serves")
+            raise AssertionError("the node became ready")
     raise AssertionError(server.process.errors[-2000:])
 
 
 def members(folder: Path, base: LocalCluster) -> dict[str, Server]:
-    """The three nodes of a cluster that has ended, each as a process of its own, told the same as before."""
+    """Return a standalone server for each node of a stopped cluster, with the same data and arguments."""
     servers = {}
     for number, name in enumerate(base.names):
         each = servers[name] = Server(folder / name, ["--node", name])
@@ -118,7 +118,7 @@ def test_two_of_three_are_damaged_and_the_third_goes_on(tmp_path: Path) -> None:
         assert [httpx.get(url + stream).text for url in cluster.urls] == ["".join(WORDS)] * 3
         _, said = recover(str(tmp_path / "data" / "n1"), code=2)
         assert "is in use by another process" in said
-        assert "Next step: end that node" in said
+        assert "Next step: stop that node" in said
     before = IdentityFile(tmp_path / "data" / "n1").read()
     assert before is not None
     generation, position = acknowledged.split("_")
@@ -135,7 +135,7 @@ def test_two_of_three_are_damaged_and_the_third_goes_on(tmp_path: Path) -> None:
     is_looked_at_and_recovered(places, before.cluster)
 
     first = servers["n1"]
-    assert "--initial-cluster" in first.arguments, "which does no harm"
+    assert "--initial-cluster" in first.arguments, "the stale flag must be harmless"
     with serving(first):
         assert first.process is not None
         first.process.wait_ready()
@@ -152,7 +152,7 @@ def test_two_of_three_are_damaged_and_the_third_goes_on(tmp_path: Path) -> None:
 
 
 def nobody_invents_anything(servers: dict[str, Server]) -> None:
-    """The sound one waits for a majority; the damaged ones ask to be taken in anew, and leave all as it is."""
+    """Check that the intact node waits for a quorum, and the corrupt nodes ask to rejoin and keep their data."""
     with contextlib.ExitStack() as stack:
         for each in servers.values():
             stack.enter_context(serving(each))
@@ -161,7 +161,7 @@ def nobody_invents_anything(servers: dict[str, Server]) -> None:
             assert "[-]cluster: asks to be taken in anew (" in said
             assert "for its store cannot be used: " in said
             assert "see durable-streams admin recover" in said
-            assert said.count("Next step: ") == 1, "what a node that is alone is to do would harm a member"
+            assert said.count("Next step: ") == 1, "the advice for a standalone node would harm a cluster member"
             process = servers[name].process
             assert process is not None
             assert "this node needs repair: " in process.errors
@@ -179,23 +179,23 @@ def nobody_invents_anything(servers: dict[str, Server]) -> None:
 
 def is_looked_at_and_recovered(places: list[str], cluster: str) -> None:
     found = json.loads(recover(*places, "-o", "json")[0])
-    assert [bool(each["damage"]) for each in found["directories"]] == [False, True, True]
+    assert [bool(each["corruption"]) for each in found["directories"]] == [False, True, True]
     assert [each["node"] for each in found["directories"]] == ["n1", "n2", "n3"]
     assert (found["chosen"], found["recovered"]) == (places[0], None)
     out, said = recover(*places)
     assert "chosen" in out
-    assert f"WARNING: this would end cluster {cluster}" in said
+    assert f"WARNING: this would replace cluster {cluster}" in said
     assert "n2 and n3 may have stored and acknowledged more" in said
     assert "nothing was changed" in said
     _, said = recover("--unsafe", *places, code=2)
-    assert f"nobody is there to confirm it. Next step: if it is to be, add --yes {cluster}" in said
+    assert f"cannot prompt for confirmation without a terminal. Next step: add --yes {cluster}" in said
     _, said = recover("--unsafe", "--yes", "c-other", *places, code=1)
     assert "Nothing was changed" in said
     _, said = recover("--unsafe", "--from", places[1], "--yes", cluster, *places, code=1)
     assert "is damaged, and nothing goes on from it" in said
     out, said = recover("--unsafe", "--yes", cluster, *places)
-    assert "WARNING: this ends cluster" in said
-    assert "and n1 its only member" in out
+    assert "WARNING: this replaces cluster" in said
+    assert "with n1 as its only member" in out
     _, said = recover(places[0], code=1)
     assert "n1 is sound, and a majority of the voters (n1)" in said
 
@@ -205,7 +205,7 @@ def two_join_with_empty_directories(servers: dict[str, Server], stream: str, bey
     join = ["--join", f"{LOOPBACK}:{first.ports['peer']}"]
     for name in ("n2", "n3"):
         (servers[name].folder / "data").rename(servers[name].folder / "old")
-    # n3 is told the same as ever: it finds that the cluster has begun, and joins.
+    # n3 keeps its original arguments. It discovers that the cluster is already bootstrapped, and joins.
     servers["n2"].arguments = ["--node", "n2", *join]
     with contextlib.ExitStack() as stack:
         for name in ("n2", "n3"):
@@ -220,7 +220,7 @@ def two_join_with_empty_directories(servers: dict[str, Server], stream: str, bey
             assert httpx.post(url, headers=TEXT, content="").status_code == 400
         an_old_directory_is_of_another_cluster(servers)
     for name in ("n2", "n3"):
-        assert (servers[name].folder / "old" / "needs-repair").exists(), "what was damaged is still there"
+        assert (servers[name].folder / "old" / "needs-repair").exists(), "the corrupt data is preserved"
 
 
 def an_old_directory_is_of_another_cluster(servers: dict[str, Server]) -> None:

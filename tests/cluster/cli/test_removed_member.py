@@ -1,4 +1,4 @@
-"""A member that was removed and runs on: it sends its clients elsewhere, and its end waits for nobody."""
+"""Tests for a node that keeps running after its removal: it rejects requests with 503 and shuts down at once."""
 
 import contextlib
 import socket
@@ -29,7 +29,7 @@ def listens(server: Server) -> bool:
 
 
 def requests_are_sent_elsewhere(server: Server) -> None:
-    until(lambda: listens(server), "it takes no request")
+    until(lambda: listens(server), "the HTTP listener did not open")
     for answer in (
         httpx.get(server.stream("s"), timeout=20),
         httpx.put(server.stream("t"), headers=TEXT, timeout=20),
@@ -41,7 +41,7 @@ def requests_are_sent_elsewhere(server: Server) -> None:
 
 
 def follow(server: Server, said: list[str], connected: threading.Event) -> None:
-    """An SSE until its end."""
+    """Collect the lines of an SSE response until it ends."""
     with httpx.stream("GET", server.stream("s"), params={"offset": "now", "live": "sse"}, timeout=60) as answer:
         for line in answer.iter_lines():
             said.append(line)
@@ -50,7 +50,7 @@ def follow(server: Server, said: list[str], connected: threading.Event) -> None:
 
 def test_it_knows_says_so_and_ends_at_once(tmp_path: Path) -> None:
     with three(tmp_path) as servers:
-        until(lambda: any("leader: leader" in readiness(each) for each in servers.values()), "nobody leads")
+        until(lambda: any("leader: leader" in readiness(each) for each in servers.values()), "no leader was elected")
         leaves = next(each for each in servers.values() if "leader: follower" in readiness(each))
         name = next(name for name, each in servers.items() if each is leaves)
         others = [each for each in servers.values() if each is not leaves]
@@ -62,27 +62,27 @@ def test_it_knows_says_so_and_ends_at_once(tmp_path: Path) -> None:
         assert connected.wait(20)
 
         admin([f"{LOOPBACK}:{each.ports['grpc']}" for each in others], "remove", name)
-        until(lambda: says_so(leaves), "it does not know that it was removed")
+        until(lambda: says_so(leaves), "the node did not report its removal")
         assert httpx.get(f"{leaves.ops_url}/readyz").status_code == 503
-        assert httpx.get(f"{leaves.ops_url}/livez").status_code == 200, "nobody restarts it for that"
+        assert httpx.get(f"{leaves.ops_url}/livez").status_code == 200, "removal must not trigger a restart"
         requests_are_sent_elsewhere(leaves)
         reader.join(20)
-        assert not reader.is_alive(), "the live read has ended"
+        assert not reader.is_alive(), "the live read must end"
         assert [line for line in said if line.startswith("event: ")][-1] == "event: control"
         assert httpx.post(others[0].stream("s"), headers=TEXT, content="2;").status_code == 204
         assert leaves.process is not None
         assert leaves.process.errors.count("this node was removed from the cluster, as ") == 1
         assert leaves.stop() == 0
 
-        # With its old directory it is told the same again; what it holds is kept.
+        # Restarted on its old directory, the node reports its removal again and keeps its data.
         process = leaves.launch()
-        until(lambda: says_so(leaves), "it does not know that it was removed")
+        until(lambda: says_so(leaves), "the node did not report its removal")
         requests_are_sent_elsewhere(leaves)
         assert process.terminate() == 0
-        assert not any(line.startswith("ready ") for line in process.said), "it was ready for nobody"
+        assert not any(line.startswith("ready ") for line in process.said), "a removed node must not become ready"
         assert (leaves.folder / "data" / "identity").exists()
 
-        # Emptied, it is a member again.
+        # With an empty directory, the node can rejoin.
         (leaves.folder / "data").rename(leaves.folder / "kept")
         leaves.arguments = ["--node", name, "--join", f"{LOOPBACK}:{others[0].ports['peer']}"]
         start(leaves)

@@ -1,4 +1,4 @@
-"""One folder with all that a secure cluster needs."""
+"""Tests for ``durable-streams secure``."""
 
 import asyncio
 import stat

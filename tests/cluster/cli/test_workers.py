@@ -1,4 +1,4 @@
-"""Processes that share a port: what each is told, what happens when one dies, and that none stays."""
+"""Tests for the gateway's worker pool: port sharing, startup, restarts and shutdown."""
 
 import asyncio
 import contextlib
@@ -30,10 +30,10 @@ SCRIPT = """
 import pathlib, signal, sys
 folder, http, number = pathlib.Path(sys.argv[1]), sys.argv[3], sys.argv[5]
 assert sys.argv[2:5:2] == ["--http", "--worker"]
-lives = folder / number
-lives.write_text(lives.read_text() + "." if lives.exists() else ".")
+starts = folder / number
+starts.write_text(starts.read_text() + "." if starts.exists() else ".")
 kind = (folder / f"kind-{number}").read_text()
-if kind == "deaf":
+if kind == "ignore-sigterm":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
 if kind.isdigit():
     sys.exit(int(kind))
@@ -44,7 +44,7 @@ sys.stdin.read()
 
 
 class World:
-    """A folder that says how each worker is, and notes each of its lives."""
+    """A pool of scripted workers. Files in ``folder`` set each worker's behavior and count its starts."""
 
     def __init__(self, folder: Path, *kinds: str) -> None:
         self.folder = folder
@@ -57,26 +57,26 @@ class World:
         self.stopping = asyncio.Event()
 
     def set(self, number: int, kind: str) -> None:
-        """``good``, ``deaf`` (to SIGTERM), ``slow`` (never ready), or an exit code."""
+        """Set a worker's behavior: ``good``, ``ignore-sigterm``, ``slow`` (never ready), or an exit code."""
         (self.folder / f"kind-{number}").write_text(kind)
 
     def lives(self, number: int) -> int:
         return len((self.folder / str(number)).read_text())
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        while not condition():  # noqa: ASYNC110  # what is waited for happens in another process
+        while not condition():  # noqa: ASYNC110  # polls the state of another process
             await asyncio.sleep(0.01)
 
 
 def children() -> set[int]:
-    """Processes of this one that run."""
+    """Return the process IDs of this process's children."""
     found = Path(f"/proc/{os.getpid()}/task").glob("*/children")
     return {int(pid) for each in found for pid in each.read_text().split()}
 
 
 @contextlib.asynccontextmanager
 async def world(folder: Path, *kinds: str) -> AsyncIterator[World]:
-    """Afterwards they are stopped, and none is left."""
+    """Yield a world. On exit, stop its workers and check that no process remains."""
     one = World(folder, *kinds)
     try:
         yield one
@@ -86,13 +86,13 @@ async def world(folder: Path, *kinds: str) -> AsyncIterator[World]:
     finally:
         for pid in children():
             kill(pid)
-        # A loop with a process that nobody waited for never closes (uvloop).
+        # uvloop cannot close a loop that has an unreaped process.
         await asyncio.gather(*(process.wait() for process in tuple(one.workers._processes.values())))
 
 
 @contextlib.asynccontextmanager
 async def watched(one: World) -> AsyncIterator[None]:
-    """All run, and whoever dies is started again."""
+    """Start all workers and restart any that exit."""
     await one.workers.start(one.stopping)
     watching = asyncio.ensure_future(one.workers.watch(one.stopping))
     try:
@@ -114,11 +114,16 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
 
 
 @pytest.fixture(autouse=True)
-def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_restart_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "AGAIN_S", 0.01)
 
 
-# --- The port.
+def logged_fields(caplog: pytest.LogCaptureFixture, message: str) -> list[dict[str, object]]:
+    """Return the fields of every log record with this message."""
+    return [vars(record)["fields"] for record in caplog.records if record.getMessage() == message]
+
+
+# --- Port reservation
 
 
 def test_the_port_is_theirs_alone() -> None:
@@ -161,7 +166,7 @@ def test_a_port_that_somebody_else_has_is_refused() -> None:
     run(main)
 
 
-# --- The start.
+# --- Startup
 
 
 def test_each_is_told_where_to_listen_and_which_one_it_is(tmp_path: Path) -> None:
@@ -199,12 +204,12 @@ def test_a_stop_ends_a_start_that_waits(tmp_path: Path) -> None:
     run(main)
 
 
-@pytest.mark.parametrize("turns", range(8))
-def test_a_stop_ends_a_start_wherever_it_is(turns: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("iterations", range(8))
+def test_a_stop_ends_a_start_wherever_it_is(iterations: int, tmp_path: Path) -> None:
     async def main() -> None:
         async with world(tmp_path, "good", "good") as one:
             starting = asyncio.ensure_future(one.workers.start(one.stopping))
-            for _ in range(turns):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
             one.stopping.set()
             await starting
@@ -222,7 +227,7 @@ def test_a_program_that_is_not_there_is_said(tmp_path: Path) -> None:
     run(main)
 
 
-# --- One dies.
+# --- Restarts
 
 
 def test_one_that_dies_is_started_again_and_the_others_stay(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -233,13 +238,16 @@ def test_one_that_dies_is_started_again_and_the_others_stay(tmp_path: Path, capl
             first, second = one.workers.pids()
             for count in range(1, 4):
                 os.kill(one.workers.pids()[0], signal.SIGKILL)
-                await one.until(lambda: caplog.text.count("worker 0 serves again: ready http=") == count)  # noqa: B023
+                await one.until(lambda: len(logged_fields(caplog, "worker restarted")) == count)  # noqa: B023
             assert one.workers.pids()[1] == second
             assert one.workers.pids()[0] != first
             assert (one.lives(0), one.lives(1)) == (4, 1)
 
     run(main)
-    assert caplog.text.count("worker 0 ended (signal 9), and is started again") == 3
+    assert logged_fields(caplog, "worker exited; restarting") == [{"worker": 0, "status": "signal 9"}] * 3
+    for fields in logged_fields(caplog, "worker restarted"):
+        assert fields["worker"] == 0
+        assert str(fields["ready_line"]).startswith("ready http=")
 
 
 def test_both_die_at_once(tmp_path: Path) -> None:
@@ -254,7 +262,7 @@ def test_both_die_at_once(tmp_path: Path) -> None:
 
 
 def test_one_that_cannot_start_again_is_tried_until_it_can(tmp_path: Path) -> None:
-    """Also without a process: the machine may have none to give, for a while."""
+    """Restarts are retried even if spawning fails, because the system may be temporarily out of resources."""
 
     async def main() -> None:
         async with world(tmp_path, "good", "good") as one, watched(one):
@@ -273,20 +281,20 @@ def test_one_that_cannot_start_again_is_tried_until_it_can(tmp_path: Path) -> No
     run(main)
 
 
-# --- The end.
+# --- Shutdown
 
 
 def test_one_that_does_not_end_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MORE_S", 0.1)
 
     async def main() -> None:
-        async with world(tmp_path, "deaf", "good", "deaf") as one, watched(one):
+        async with world(tmp_path, "ignore-sigterm", "good", "ignore-sigterm") as one, watched(one):
             pass
 
     run(main)
 
 
-@pytest.mark.parametrize("when", ["it waits to start again", "it starts again"])
+@pytest.mark.parametrize("when", ["before restart", "during restart"])
 def test_an_end_while_one_starts_again_leaves_nobody(
     when: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -294,10 +302,10 @@ def test_an_end_while_one_starts_again_leaves_nobody(
         async with world(tmp_path, "good", "good") as one, watched(one):
             first = one.workers.pids()[0]
             one.set(0, "slow")
-            if when == "it waits to start again":
+            if when == "before restart":
                 monkeypatch.setattr(module, "AGAIN_S", PATIENCE_S)
             os.kill(first, signal.SIGKILL)
-            if when == "it starts again":
+            if when == "during restart":
                 await one.until(lambda: one.lives(0) == 2)
             else:
                 await one.until(lambda: len(one.workers.pids()) == 1)

@@ -33,7 +33,7 @@ examples:
   durable-streams cluster up
   durable-streams cluster up --nodes 5 --base-port 5000 --data-dir /tmp/five
 
-exit codes: 0 all nodes exited cleanly, 1 a fault, 2 bad usage, a port in use, or an incompatible data directory
+exit codes: 0 clean shutdown, 1 node failure, 2 usage error, port in use or incompatible data directory
 """
 
 
@@ -56,16 +56,16 @@ def _up(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> i
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
-        except OSError:  # Its reader is gone: Python would fail on what is left, and end with another code.
+        except OSError:  # The reader has closed the pipe. Python's final flush would fail and change the exit code.
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
     return code
 
 
-# --- Before anything is started.
+# --- Preflight checks
 
 
 def _check_data(asked: Plan) -> None:
-    """Refuse to leave out members of the cluster that was begun there; more nodes than those join it."""
+    """Reject a plan that omits a member of the existing cluster. Additional nodes are fine: they join it."""
     names = [node.name for node in asked.nodes]
     for place in sorted(Path(asked.data_dir).glob("*/identity")):
         try:
@@ -74,20 +74,20 @@ def _check_data(asked: Plan) -> None:
             raise ConfigError(str(error)) from error
         if found is not None and found.begun and found.node not in names:
             raise ConfigError(
-                f"{place.parent} is of a member of the cluster in {asked.data_dir}, and --nodes {len(names)} would "
-                f"start without it. Next step: give --nodes as many as there are; or, if {found.node} was removed from "
-                f"the cluster (durable-streams admin remove), move {place.parent} elsewhere or delete it; or name "
-                "another --data-dir"
+                f"{place.parent} belongs to a member of the cluster in {asked.data_dir}, but --nodes {len(names)} "
+                f"would not start it. Next step: set --nodes to the cluster's size, or use another --data-dir. If "
+                f"{found.node} was removed from the cluster (durable-streams admin remove), move or delete "
+                f"{place.parent}"
             )
 
 
 def _check_ports(asked: Plan) -> None:
-    """Refuse ports that are taken, all of them in one message."""
+    """Raise a ConfigError that lists every port of the plan that is in use."""
     taken = []
     for node in asked.nodes:
         for listener in LISTENERS:
             with socket.socket() as probe:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # As the servers do.
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # The servers set this too.
                 try:
                     probe.bind((LOOPBACK, node.port(listener)))
                 except OSError as error:
@@ -97,23 +97,23 @@ def _check_ports(asked: Plan) -> None:
     if taken:
         words = "is" if len(taken) == 1 else "are"
         raise ConfigError(
-            f"{', '.join(taken)} {words} in use by another process (perhaps a cluster that still runs). Next step: end "
-            "it, or choose other ports with --base-port"
+            f"{', '.join(taken)} {words} in use by another process (perhaps a cluster that is still running). "
+            "Next step: stop it, or choose other ports with --base-port"
         )
 
 
 def _note(asked: Plan) -> str:
-    """Tell of streams nearby that will not be seen: ``serve`` keeps its own in the same directory."""
+    """Return a notice if the directory holds the data of a standalone ``serve``, which has the same default."""
     if (Path(asked.data_dir) / "identity").exists():
-        return f"note: {asked.data_dir} itself holds the streams of a single node; they are not part of this cluster"
+        return f"note: {asked.data_dir} also holds the data of a standalone node; this cluster does not use it"
     return ""
 
 
-# --- Running.
+# --- Running the cluster
 
 
 def _command(asked: Plan, node: LocalNode) -> Sequence[str]:
-    # -P: what lies in the present directory is not to be taken for a module.
+    # -P keeps the current directory off sys.path, so that files there cannot shadow modules.
     return (sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", *asked.arguments(node))
 
 
@@ -133,8 +133,8 @@ async def _run(asked: Plan, screen: Screen) -> int:
 
 
 async def _until_over(children: Children, stopping: asyncio.Event, tasks: "set[asyncio.Task[None]]") -> int:
-    """Run until somebody asks for the end (0), or there is nothing left to run."""
-    asked = asyncio.create_task(stopping.wait(), name="asked")
+    """Run until a stop is requested, startup fails or no node is left. Return the exit code."""
+    asked = asyncio.create_task(stopping.wait(), name="stop-requested")
     starting = asyncio.create_task(children.start_all(), name="start")
     await asyncio.wait([asked, starting], return_when=asyncio.FIRST_COMPLETED)
     if not starting.done():
@@ -169,9 +169,9 @@ def _on_signals(children: Children, screen: Screen, stopping: asyncio.Event) -> 
 
 
 def _listen(children: Children, tasks: "set[asyncio.Task[None]]") -> None:
-    """Start what is down whenever a line comes from standard input."""
+    """Restart the stopped nodes whenever a line arrives on standard input."""
     loop = asyncio.get_running_loop()
-    # In the background of a shell, reading would stop this process.
+    # Without this, reading the terminal from a background job would suspend the process.
     signal.signal(signal.SIGTTIN, signal.SIG_IGN)
 
     def on_input() -> None:
@@ -187,6 +187,6 @@ def _listen(children: Children, tasks: "set[asyncio.Task[None]]") -> None:
             loop.remove_reader(0)
             children.can_start = False
 
-    with contextlib.suppress(OSError):  # Nothing that can be waited for, as /dev/null.
+    with contextlib.suppress(OSError):  # Standard input cannot be polled, for example if it is /dev/null.
         loop.add_reader(0, on_input)
         children.can_start = True

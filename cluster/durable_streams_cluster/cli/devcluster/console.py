@@ -1,7 +1,7 @@
-"""What the terminal of a local cluster shows: the nodes' logs with their names in front, and what happens to the nodes.
+"""The terminal output of a local cluster: node logs, prefixed with the node's name, and status messages.
 
-News and the ``ready`` line go to standard output, logs to standard error. Colours are rich's matter: none when the
-output is no terminal or ``NO_COLOR`` is set.
+Status messages and the ``ready`` line go to standard output, and logs go to standard error. Rich disables colors if the
+output is not a terminal or ``NO_COLOR`` is set.
 """
 
 import signal
@@ -18,33 +18,33 @@ _NEWS = "bold"
 _BAD = "bold red"
 
 Part = str | tuple[str, str]
-"""A text, or a text and its style."""
+"""Plain text, or a pair of text and style."""
 
 
 class Screen:
-    """Standard output and error of ``cluster up``. What nobody reads any more is dropped."""
+    """The standard output and standard error of ``cluster up``. Output to a closed pipe is discarded."""
 
     def __init__(self, names: Sequence[str], out: TextIO, err: TextIO) -> None:
         self._style = dict(zip(names, _STYLES, strict=False))
         self._out = _console(out)
         self._err = _console(err)
 
-    # ----------------------------------------------------------------------------------------------------- all nodes
+    # --- Cluster events
 
     def starting(self, plan: Plan, note: str = "") -> None:
-        """Say what is begun, before the logs begin."""
+        """Announce the start of the cluster, before the first log line."""
         self._print(self._out, f"starting {COUNTS[len(plan.nodes)]}, data in {plan.data_dir}/ ...")
         if note:
             self._print(self._out, note)
 
     def ready(self, plan: Plan, pids: Mapping[str, int], leader: str) -> None:
-        """Show the first screen, then the line that programs wait for. ``leader``: who leads, or nothing."""
+        """Print the startup banner and the ready line. ``leader`` is empty if there is no leader."""
         nodes = plan.nodes
         self._print(self._out, "")
-        self._print(self._out, (f"{COUNTS[len(nodes)]} ready, on this machine", _NEWS), f": {_survives(plan)}")
+        self._print(self._out, (f"{COUNTS[len(nodes)]} ready on this machine", _NEWS), f": {_survives(plan)}")
         self._print(self._out, "")
         for node in nodes:
-            leads = "  leads" if node.name == leader else ""
+            leads = "  leader" if node.name == leader else ""
             self._print(self._out, "  ", self._name(node.name), f"  {node.url}  pid {pids[node.name]}", (leads, _NEWS))
         first, second, third = (nodes * 3)[:3]
         curl, text = "curl -i", "-H 'Content-Type: text/plain'"
@@ -54,54 +54,56 @@ class Screen:
         self._print(self._out, f"  {curl} '{third.url}/v1/stream/hello?offset=-1'")
         if len(nodes) > 1:
             what, victim = ("the leader", leader) if leader in pids else ("a node", first.name)
-            self._print(self._out, f"\nkill {what}, and see the others go on:  kill -9 {pids[victim]}")
-        self._print(self._out, "ctrl-C here stops all" if len(nodes) > 1 else "\nctrl-C here stops it")
+            self._print(self._out, f"\nkill {what} to test failover:  kill -9 {pids[victim]}")
+        self._print(
+            self._out, "press Ctrl-C to stop all nodes" if len(nodes) > 1 else "\npress Ctrl-C to stop the node"
+        )
         self._print(self._out, ready_line(plan, pids))
 
     def leads(self, name: str) -> None:
-        """Say that another node leads now."""
-        self._print(self._out, self._name(name), (" leads now", _NEWS))
+        """Report a new leader."""
+        self._print(self._out, self._name(name), (" is now the leader", _NEWS))
 
     def all_run(self) -> None:
-        """Answer who wants to start what is down."""
-        self._print(self._out, "all nodes run")
+        """Report that a restart request found no stopped node."""
+        self._print(self._out, "all nodes are running")
 
     def stopping(self, names: Sequence[str]) -> None:
-        """Say that all are asked to end."""
+        """Report the start of a graceful shutdown."""
         if names:
-            self._print(self._out, (f"stopping {_list(names)}; ctrl-C again ends them at once", _NEWS))
+            self._print(self._out, (f"stopping {_list(names)}; press Ctrl-C again to kill", _NEWS))
 
     def nobody_left(self) -> None:
-        """Say why all is over."""
-        self._print(self._out, ("no node runs any more", _BAD))
+        """Report that every node has exited."""
+        self._print(self._out, ("all nodes have exited", _BAD))
 
-    # ----------------------------------------------------------------------------------------------------- one node
+    # --- Node events
 
     def log(self, name: str, line: str) -> None:
-        """Show a line of a node's log."""
+        """Print one line of a node's log."""
         self._print(self._err, self._name(f"{name} | ", name), line)
 
     def back(self, node: LocalNode, pid: int) -> None:
-        """Say that a node that was down is ready again."""
-        self._print(self._out, self._name(node.name), (" is back", _NEWS), f": {node.url}, pid {pid}")
+        """Report that a restarted node is ready."""
+        self._print(self._out, self._name(node.name), (" restarted", _NEWS), f": {node.url}, pid {pid}")
 
     def ended(self, plan: Plan, node: LocalNode, code: int, up: Sequence[str], *, can_start: bool) -> None:
-        """Say that a node ended by itself, why, what that means, and how to start it again."""
+        """Report a node's unexpected exit, its effect on the quorum, and how to restart the node."""
         self._print(self._out, self._name(node.name), (f" {reason(code)}", _BAD), f"; {_consequence(plan, up)}")
         if can_start:
-            self._print(self._out, f"press Enter here to start {node.name} again")
+            self._print(self._out, f"press Enter to restart {node.name}")
         else:
-            self._print(self._out, f"to start it again: durable-streams {' '.join(plan.arguments(node))}")
+            self._print(self._out, f"to restart it: durable-streams {' '.join(plan.arguments(node))}")
 
     def stopped(self, name: str, code: int) -> None:
-        """Say that a node ended because it was asked to."""
+        """Report a node's exit during shutdown."""
         self._print(self._out, self._name(name), " stopped" if code == 0 else (f" {reason(code)}", _BAD))
 
     def forced(self, name: str) -> None:
-        """Say that a node is not waited for."""
-        self._print(self._out, self._name(name), (" did not stop yet: killed", _BAD))
+        """Report that a node was killed during shutdown."""
+        self._print(self._out, self._name(name), (" did not stop in time and was killed", _BAD))
 
-    # ------------------------------------------------------------------------------------------------------- writing
+    # --- Output
 
     def _name(self, text: str, name: str | None = None) -> Part:
         return text, self._style.get(name or text, "")
@@ -110,11 +112,11 @@ class Screen:
         try:
             console.print(Text.assemble(*parts), soft_wrap=True)
         except OSError:
-            console.quiet = True  # Its reader is gone. The nodes go on.
+            console.quiet = True  # The reader has closed the pipe. The nodes keep running.
 
 
 def ready_line(plan: Plan, pids: Mapping[str, int]) -> str:
-    """Return the line others wait for, lists in the order of the nodes. ``data=`` is the rest of the line."""
+    """Return the ready line. Lists are in node order, and ``data=`` comes last because it may contain spaces."""
     words = ["ready"]
     words += [f"{each}={','.join(node.address(each) for node in plan.nodes)}" for each in ("http", "ops")]
     words.append(f"nodes={','.join(node.name for node in plan.nodes)}")
@@ -123,33 +125,33 @@ def ready_line(plan: Plan, pids: Mapping[str, int]) -> str:
 
 
 def reason(code: int) -> str:
-    """Return in words what a process ended with; negative: minus the signal."""
+    """Describe a process's exit code. A negative code is the negated number of the signal that killed it."""
     if code < 0:
         try:
             name = signal.Signals(-code).name
         except ValueError:
             name = f"signal {-code}"
         return f"was killed ({name})"
-    meaning = {0: "stopped, as it was asked to", 2: "refused to run (exit code 2): its last line says why"}
-    return meaning.get(code, f"failed (exit code {code}): its last line says why")
+    meaning = {0: "shut down cleanly", 2: "could not start (exit code 2): see its last log line"}
+    return meaning.get(code, f"failed (exit code {code}): see its last log line")
 
 
 def _survives(plan: Plan) -> str:
     count = len(plan.nodes)
     if count == 1:
-        return "what it acknowledged survives kill -9 and power loss"
+        return "acknowledged writes survive kill -9 and power loss"
     lost = {1: "any one", 2: "any two"}[count - plan.majority]
-    return f"what is acknowledged is on {plan.majority} of {count}, so {lost} may die"
+    return f"acknowledged writes are on {plan.majority} of {count} nodes, so {lost} can fail"
 
 
 def _consequence(plan: Plan, up: Sequence[str]) -> str:
     count = len(plan.nodes)
     if not up:
-        return "no node is left, and nothing that was acknowledged is lost"
-    rest, verb = (_list(up), "go on") if len(up) > 1 else (up[0], "goes on")
+        return "no node is running, but no acknowledged write is lost"
+    rest, verb = (_list(up), "are") if len(up) > 1 else (up[0], "is")
     if len(up) >= plan.majority:
-        return f"{rest} {verb}: {len(up)} of {count} are a majority"
-    return f"only {rest} left: {len(up)} of {count} is no majority, so requests wait, and are refused after a while"
+        return f"{rest} {verb} still running: {len(up)} of {count} is a quorum"
+    return f"only {rest} {verb} running: {len(up)} of {count} is not a quorum, so requests will time out"
 
 
 def _list(names: Sequence[str]) -> str:
@@ -157,7 +159,7 @@ def _list(names: Sequence[str]) -> str:
 
 
 class _Console(Console):
-    """Rich's, which would end the process (and leave the nodes) when its reader goes away."""
+    """A Rich console that ignores a broken pipe. The default exits the process without stopping the nodes."""
 
     def on_broken_pipe(self) -> None:
         self.quiet = True

@@ -1,4 +1,4 @@
-"""Which nodes a local cluster has: names, ports, directories, and the command line of each (DESIGN: Command line)."""
+"""The layout of a local cluster: each node's name, ports, directory and arguments (DESIGN: Command line)."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -8,15 +8,15 @@ from durable_streams_cluster.common.ids import NodeId
 
 LOOPBACK = "127.0.0.1"
 LISTENERS = ("http", "grpc", "peer", "ops")
-"""In the order of their ports."""
+"""A node's listeners, in port order."""
 PORTS_APART = 10
-"""From one node's first port to the next one's."""
+"""The distance between the first ports of consecutive nodes."""
 COUNTS: Mapping[int, str] = {1: "one node", 3: "three nodes", 5: "five nodes"}
 
 
 @dataclass(frozen=True, slots=True)
 class LocalNode:
-    """One of them."""
+    """One node of a local cluster."""
 
     name: NodeId
     first_port: int
@@ -32,26 +32,26 @@ class LocalNode:
 
     @property
     def url(self) -> str:
-        """Where its streams are."""
+        """The base URL of the node's HTTP listener."""
         return f"http://{self.address('http')}"
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """All of them."""
+    """The layout of a local cluster."""
 
     data_dir: str
     nodes: tuple[LocalNode, ...]
 
     @property
     def majority(self) -> int:
-        """How many must run for anything to be stored."""
+        """The quorum size: the number of nodes that must be running to commit a write."""
         return len(self.nodes) // 2 + 1
 
     def arguments(self, node: LocalNode) -> tuple[str, ...]:
-        """Return what ``durable-streams`` is given to run ``node``."""
-        members = ",".join(f"{each.name}={each.address('peer')}" for each in self.nodes)
-        addresses = [word for each in LISTENERS for word in (f"--{each}", node.address(each))]
+        """Return the ``durable-streams`` arguments that run ``node``."""
+        members = ",".join(f"{member.name}={member.address('peer')}" for member in self.nodes)
+        addresses = [argument for listener in LISTENERS for argument in (f"--{listener}", node.address(listener))]
         return (
             *("serve", "--node", node.name, "--data-dir", node.data_dir),
             *addresses,
@@ -60,20 +60,24 @@ class Plan:
 
 
 def plan(count: int, data_dir: str, base_port: int) -> Plan:
-    """Lay a cluster out: node i (from 0) has the ports base+10i, +1, +2, +3 and its data in ``data_dir``/n(i+1).
+    """Lay out a cluster of ``count`` nodes.
+
+    Node i (from 0) gets four consecutive ports starting at ``base_port + 10 * i``, and the directory ``n<i+1>`` in
+    ``data_dir``.
 
     Raises:
-        ConfigError: no such number of nodes, or no such ports.
+        ConfigError: The cluster size is unsupported, a port is out of range, or ``data_dir`` is empty.
     """
     if count not in COUNTS:
-        raise ConfigError(f"--nodes {count}: {_why_not(count)}; it can be 1, 3 or 5")
+        raise ConfigError(f"--nodes {count}: {_why_not(count)}; use 1, 3 or 5")
     last = base_port + PORTS_APART * (count - 1) + len(LISTENERS) - 1
     if base_port < 1 or last > 65535:
         raise ConfigError(
-            f"--base-port {base_port}: {COUNTS[count]} would take ports {base_port} to {last}, and ports are 1 to 65535"
+            f"--base-port {base_port}: {COUNTS[count]} would use ports {base_port} to {last}, "
+            "but ports must be from 1 to 65535"
         )
     if not data_dir:
-        raise ConfigError("--data-dir: must name a directory")
+        raise ConfigError("--data-dir: must not be empty")
     names = [NodeId(f"n{number}") for number in range(1, count + 1)]
     return Plan(
         data_dir,
@@ -86,13 +90,13 @@ def plan(count: int, data_dir: str, base_port: int) -> Plan:
 
 def _why_not(count: int) -> str:
     if count < 1:
-        return "there must be a node"
+        return "a cluster needs at least one node"
     if count % 2 == 0:
         fewer = count - 1
         lost = (count - 1) // 2
-        survives = f"the loss of {lost}" if lost else "no loss"
+        survives = f"{lost} failure" if lost == 1 else f"{lost} failures"
         return (
-            f"an even number costs a node and gains nothing: a majority of {count} is {count // 2 + 1}, so it survives "
-            f"{survives}, and so does a cluster of {fewer}"
+            f"an even size adds no fault tolerance: the quorum of {count} is {count // 2 + 1}, so it tolerates "
+            f"{survives}, the same as a cluster of {fewer}"
         )
-    return "each node has a copy of everything, and more than five only make it slower"
+    return "every node stores all data, so more than five nodes only slow the cluster down"

@@ -22,22 +22,22 @@ STOP_S = 20.0
 PROBE_S = 0.5
 """The interval between polls for the leader."""
 MAX_LINE = 64 * 1024
-"""A longer line of a node's log is shown in pieces."""
+"""Log lines longer than this many bytes are split."""
 PROBE_TIMEOUT_S = 1.0
 _LEADS = re.compile(rb"\bleader in term (\d+), led by (\S+)$", re.MULTILINE)
 _REQUEST = b"GET /readyz?verbose HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 
 
 async def leader(nodes: Iterable[LocalNode]) -> NodeId | None:
-    """Return which of ``nodes`` leads, or None: nobody does, or it did not answer."""
+    """Return the name of the leader among ``nodes``, or None if there is none or it did not respond."""
     answers = await asyncio.gather(*(_ask(node) for node in nodes))
-    # Two may think that they lead, for a moment: the one of the newer term does.
+    # Two nodes can briefly both claim leadership. The one with the higher term is the leader.
     leading = max((answer for answer in answers if answer is not None), default=None)
     return leading[1] if leading is not None else None
 
 
 async def _ask(node: LocalNode) -> tuple[int, NodeId] | None:
-    """The term in which this node leads, and its name; None when it does not say so."""
+    """Return the node's term and name if it reports that it is the leader, otherwise None."""
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(LOOPBACK, node.port("ops"))
@@ -53,33 +53,33 @@ async def _ask(node: LocalNode) -> tuple[int, NodeId] | None:
 
 
 class Child:
-    """One node, and the process that it is or was."""
+    """A node and its current process, if any."""
 
     def __init__(self, node: LocalNode) -> None:
         self.node = node
         self.process: Process | None = None
         self.ready = False
         self.again = False
-        """It was ready before: this is not its first start."""
+        """Whether the node has been ready before, so that the next start is a restart."""
         self.code: int | None = None
-        """What its last process ended with; negative: minus the signal."""
+        """The exit code of the last process. A negative code is the negated signal number."""
 
     @property
     def running(self) -> bool:
-        """Whether a process was started and its end was not yet seen."""
+        """Whether a process has been started and its exit has not been observed yet."""
         return self.process is not None
 
     @property
     def pid(self) -> int:
-        """The process's id; 0 without one."""
+        """The process ID, or 0 if there is no process."""
         return self.process.pid if self.process is not None else 0
 
 
 class Children:
-    """All nodes of a plan. Everything happens on one event loop."""
+    """The supervisor of all node processes of a plan. It runs on a single event loop."""
 
     def __init__(self, plan: Plan, command: Callable[[LocalNode], Sequence[str]], screen: Screen) -> None:
-        """``command`` is the program and arguments that run a node."""
+        """Create a supervisor. ``command`` returns the program and arguments that run a node."""
         self._plan = plan
         self._command = command
         self._screen = screen
@@ -89,12 +89,12 @@ class Children:
         self._starting = asyncio.Lock()
         self._stopping = False
         self._clean = True
-        """No node had to be ended by force, nor failed in the end."""
+        """False if any node failed or had to be killed during shutdown."""
         self.can_start = False
-        """Whether somebody can ask for the start of a node that is down."""
+        """Whether the user can request a restart, which requires an open standard input."""
 
     async def start_all(self) -> int | None:
-        """Start every node and return when all are ready, with None; or with the exit code of one that ended before."""
+        """Start every node. Return None when all are ready, or the exit code of a node that exits before that."""
         for child in self._children:
             await self._start(child)
         while not all(child.ready for child in self._children):
@@ -106,7 +106,7 @@ class Children:
         return None
 
     async def watch(self) -> None:
-        """Say who leads, whenever that changes; return when no node runs and none can be started."""
+        """Report leader changes until no node is running and none can be restarted."""
         led = await self._leader()
         while self.can_start or any(child.running for child in self._children):
             leader = await self._leader()
@@ -118,8 +118,8 @@ class Children:
         self._screen.nobody_left()
 
     async def start_those_down(self) -> None:
-        """Start every node that has ended."""
-        async with self._starting:  # Asked twice at once, none is started twice.
+        """Restart every node that has exited."""
+        async with self._starting:  # Concurrent requests must not start a node twice.
             down = [child for child in self._children if not child.running]
             if not down:
                 self._screen.all_run()
@@ -127,10 +127,10 @@ class Children:
                 await self._start(child)
 
     async def stop(self) -> bool:
-        """Ask every node to drain and wait for it, in bounded time; then end those that did not.
+        """Send SIGTERM to every node, wait up to ``STOP_S`` seconds, and kill those that are still running.
 
         Returns:
-            Whether all ended well.
+            Whether all nodes stopped cleanly.
         """
         self._stopping = True
         for child in self._children:
@@ -145,7 +145,7 @@ class Children:
         return self._clean
 
     def end_at_once(self) -> None:
-        """Kill those that still run; what they acknowledged is on disk."""
+        """Kill all running nodes. This is safe because acknowledged writes are already on disk."""
         self._stopping = True
         left = [child for child in self._children if child.running]
         for child in left:
@@ -154,10 +154,10 @@ class Children:
         self._clean = self._clean and not left
 
     def pids(self) -> dict[str, int]:
-        """Process ids by the names of the nodes that run."""
+        """Return the process ID of each running node, by name."""
         return {child.node.name: child.pid for child in self._children if child.running}
 
-    # ------------------------------------------------------------------------------------------------- one process
+    # --- Individual processes
 
     async def _start(self, child: Child) -> None:
         if child.running or self._stopping:
@@ -171,9 +171,9 @@ class Children:
         task.add_done_callback(self._tasks.discard)
 
     async def _attend(self, child: Child, process: Process) -> None:
-        """For the life of a process: what it prints, and its end."""
+        """Relay a process's output until it exits, then record and report the exit."""
         if self._stopping:
-            self._signal(child, by_force=False)  # It was being started when the others were asked to end.
+            self._signal(child, by_force=False)  # Shutdown began while this process was being spawned.
         async with asyncio.TaskGroup() as reading:
             reading.create_task(self._until_ready(child, process))
             reading.create_task(self._log(child, process))
@@ -212,7 +212,7 @@ class Children:
                 else:
                     child.process.terminate()
 
-    # --------------------------------------------------------------------------------------------------------- news
+    # --- State changes
 
     def _tell(self) -> None:
         self._changed.set()
@@ -226,7 +226,7 @@ class Children:
 
 
 async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[str]:
-    """Complete lines without their ends; what is longer than ``MAX_LINE`` in pieces."""
+    """Yield the lines of ``stream`` without their terminators. Lines longer than ``MAX_LINE`` bytes are split."""
     rest = b""
     while piece := await stream.read(MAX_LINE):
         *whole, rest = (rest + piece).split(b"\n")

@@ -1,1 +1,1 @@
-"""A cluster on this machine: what is planned, shown, and done with processes."""
+"""Tests for the local development cluster."""

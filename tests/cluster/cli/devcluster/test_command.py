@@ -1,4 +1,4 @@
-"""``durable-streams cluster up`` as a process: what it refuses, what it says when nodes die, and that none stays."""
+"""Tests for ``durable-streams cluster up`` as a process: preflight checks, node failures and shutdown."""
 
 import contextlib
 import os
@@ -26,7 +26,7 @@ TEXT = {"Content-Type": "text/plain"}
 
 
 def run(cluster: LocalCluster, *more: str) -> tuple[int, str, str]:
-    """To the end: exit code, standard output, standard error."""
+    """Run the command to completion. Return its exit code, standard output and standard error."""
     done = subprocess.run(
         [*cluster.command(), *more],
         env=cluster.environment(),
@@ -40,7 +40,7 @@ def run(cluster: LocalCluster, *more: str) -> tuple[int, str, str]:
     return done.returncode, done.stdout, done.stderr
 
 
-# --- Before anything is started.
+# --- Preflight checks
 
 
 def test_help(capsys: pytest.CaptureFixture[str]) -> None:
@@ -61,20 +61,20 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("argv", "says"),
+    ("argv", "expected"),
     [
         (["cluster"], "required: ACTION"),
         (["cluster", "down"], "invalid choice: 'down'"),
         (["cluster", "up", "--node", "3"], "unrecognized arguments: --node 3"),
         (["cluster", "up", "--nodes", "three"], "invalid int value: 'three'"),
-        (["cluster", "up", "--nodes", "2"], "error: --nodes 2: an even number costs a node"),
-        (["cluster", "up", "--base-port", "70000"], "error: --base-port 70000: three nodes would take ports"),
+        (["cluster", "up", "--nodes", "2"], "error: --nodes 2: an even size adds no fault tolerance"),
+        (["cluster", "up", "--base-port", "70000"], "error: --base-port 70000: three nodes would use ports"),
     ],
 )
-def test_bad_usage(argv: list[str], says: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(argv) == 2
     out, err = capsys.readouterr()
-    assert says in err
+    assert expected in err
     assert out == ""
 
 
@@ -88,8 +88,8 @@ def test_ports_in_use_are_all_named_and_nothing_is_started(tmp_path: Path) -> No
     assert (code, out) == (2, "")
     names = f"{LOOPBACK}:{taken[0]} (n1 grpc), {LOOPBACK}:{taken[1]} (n3 peer)"
     assert err == (
-        f"durable-streams: error: {names} are in use by another process (perhaps a cluster that still runs). "
-        "Next step: end it, or choose other ports with --base-port\n"
+        f"durable-streams: error: {names} are in use by another process (perhaps a cluster that is still running). "
+        "Next step: stop it, or choose other ports with --base-port\n"
     )
     assert not (tmp_path / "data").exists()
 
@@ -106,9 +106,9 @@ def test_a_member_is_not_left_out(tmp_path: Path) -> None:
     assert run(cluster) == (
         2,
         "",
-        f"durable-streams: error: {tmp_path}/data/n5 is of a member of the cluster in {tmp_path}/data, and --nodes 3 "
-        "would start without it. Next step: give --nodes as many as there are; or, if n5 was removed from the cluster "
-        f"(durable-streams admin remove), move {tmp_path}/data/n5 elsewhere or delete it; or name another --data-dir\n",
+        f"durable-streams: error: {tmp_path}/data/n5 belongs to a member of the cluster in {tmp_path}/data, but "
+        "--nodes 3 would not start it. Next step: set --nodes to the cluster's size, or use another --data-dir. "
+        f"If n5 was removed from the cluster (durable-streams admin remove), move or delete {tmp_path}/data/n5\n",
     )
 
 
@@ -120,38 +120,38 @@ def test_a_damaged_directory_is_refused(tmp_path: Path) -> None:
     assert "data/n1/identity is damaged" in err
 
 
-# --- Running.
+# --- Running the cluster
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def three_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with running_cluster(folder=tmp_path_factory.mktemp("three")) as cluster:
         yield cluster
 
 
-def test_what_one_node_takes_every_node_shows(three: LocalCluster) -> None:
-    streams = [f"{url}/v1/stream/hello" for url in three.urls]
+def test_what_one_node_takes_every_node_shows(three_nodes: LocalCluster) -> None:
+    streams = [f"{url}/v1/stream/hello" for url in three_nodes.urls]
     assert httpx.put(streams[0], headers=TEXT).status_code == 201
     for number, stream in enumerate(streams):
         assert httpx.post(stream, headers=TEXT, content=f"{number} ").status_code == 204
     assert [httpx.get(stream).text for stream in streams] == ["0 1 2 "] * 3
 
 
-def test_logs_have_the_name_of_their_node_in_front(three: LocalCluster) -> None:
-    assert three.process is not None
-    lines = three.process.errors.splitlines()
-    assert {line[:5] for line in lines} == {f"{name} | " for name in three.names}
-    assert any("BecameLeader" in line for line in lines if line.startswith(three.leader()))
+def test_logs_have_the_name_of_their_node_in_front(three_nodes: LocalCluster) -> None:
+    assert three_nodes.process is not None
+    lines = three_nodes.process.errors.splitlines()
+    assert {line[:5] for line in lines} == {f"{name} | " for name in three_nodes.names}
+    assert any("BecameLeader" in line for line in lines if line.startswith(three_nodes.leader()))
 
 
 def test_a_second_cluster_on_the_same_directory_is_refused_and_its_nodes_are_ended(
-    three: LocalCluster, tmp_path: Path
+    three_nodes: LocalCluster, tmp_path: Path
 ) -> None:
     second = LocalCluster(tmp_path)
-    code, out, err = run(second, "--data-dir", str(three.folder / "data"))
+    code, out, err = run(second, "--data-dir", str(three_nodes.folder / "data"))
     assert code == 2
     assert "is in use by another process" in err
-    assert "refused to run (exit code 2): its last line says why" in out
+    assert "could not start (exit code 2): see its last log line" in out
     assert "ready " not in out
 
 
@@ -166,15 +166,15 @@ def test_the_leader_is_killed_and_started_again(tmp_path: Path) -> None:
         kill(cluster.pids[leader])
         said = process.wait_line(rf"{leader} was killed \(SIGKILL\); ")
         others = " and ".join(name for name in cluster.names if name != leader)
-        assert said.endswith(f"{others} go on: 2 of 3 are a majority")
-        process.wait_line(f"press Enter here to start {leader} again")
+        assert said.endswith(f"{others} are still running: 2 of 3 is a quorum")
+        process.wait_line(f"press Enter to restart {leader}")
         assert httpx.post(stream, headers=TEXT, content="after", timeout=30).status_code == 204
-        process.wait_line(r"n\d leads now")
+        process.wait_line(r"n\d is now the leader")
         process.type("\n")
-        back = process.wait_line(f"{leader} is back: http")
+        back = process.wait_line(f"{leader} restarted: http")
         process.type("\n")
-        process.wait_line("all nodes run")
-        assert httpx.get(f"{back.split()[3].rstrip(',')}/v1/stream/hello", timeout=30).text == "before after"
+        process.wait_line("all nodes are running")
+        assert httpx.get(f"{back.split()[2].rstrip(',')}/v1/stream/hello", timeout=30).text == "before after"
         assert process.terminate() == 0
         assert sorted(process.said_after("stopping")) == ["n1 stopped", "n2 stopped", "n3 stopped"]
         lines = process.errors.splitlines()
@@ -202,12 +202,12 @@ def test_a_node_that_hangs_is_ended_by_the_second_ctrl_c(tmp_path: Path) -> None
     process = cluster.start()
     os.kill(cluster.pids["n2"], signal.SIGSTOP)
     os.kill(process.pid, signal.SIGINT)
-    process.wait_line("stopping n1, n2 and n3; ctrl-C again ends them at once")
+    process.wait_line("stopping n1, n2 and n3; press Ctrl-C again to kill")
     process.wait_line("n[13] stopped")
     process.wait_line("n[13] stopped")
     os.kill(process.pid, signal.SIGINT)
     assert process.wait() == 1
-    assert "n2 did not stop yet: killed" in process.said
+    assert "n2 did not stop in time and was killed" in process.said
     until_gone(list(cluster.pids.values()))
 
 
@@ -216,8 +216,8 @@ def test_without_anybody_to_start_them_it_ends_with_the_last_node(tmp_path: Path
     process = cluster.start()
     kill(cluster.pids["n1"])
     assert process.wait() == 1
-    assert process.said[-2].startswith("to start it again: durable-streams serve --node n1 ")
-    assert process.said[-1] == "no node runs any more"
+    assert process.said[-2].startswith("to restart it: durable-streams serve --node n1 ")
+    assert process.said[-1] == "all nodes have exited"
 
 
 def test_nobody_reads_what_it_says(tmp_path: Path) -> None:
@@ -244,15 +244,15 @@ def test_nobody_reads_what_it_says(tmp_path: Path) -> None:
         assert process.wait(STOP_LIMIT) == 0
 
 
-@pytest.mark.parametrize("damaged", ["db/CURRENT", "format"])
-def test_a_member_whose_store_is_damaged_gets_another_from_the_others(tmp_path: Path, damaged: str) -> None:
+@pytest.mark.parametrize("missing_file", ["db/CURRENT", "format"])
+def test_a_member_whose_store_is_damaged_gets_another_from_the_others(tmp_path: Path, missing_file: str) -> None:
     stream = "/v1/stream/kept"
     with running_cluster(folder=tmp_path) as cluster:
         httpx.put(
             cluster.urls[0] + stream, headers={"content-type": "text/plain"}, content="all of it"
         ).raise_for_status()
     place = tmp_path / "data" / "n2"
-    (place / damaged).unlink()
+    (place / missing_file).unlink()
     before = IdentityFile(place).read()
     with running_cluster(folder=tmp_path) as cluster:
         assert httpx.get(cluster.urls[1] + stream).text == "all of it"
@@ -260,7 +260,7 @@ def test_a_member_whose_store_is_damaged_gets_another_from_the_others(tmp_path: 
     assert before is not None
     assert after is not None
     assert (after.cluster, after.node) == (before.cluster, before.node)
-    assert after.incarnation != before.incarnation, "what it promised is forgotten"
+    assert after.incarnation != before.incarnation, "a node that lost its Raft state needs a new instance ID"
     assert (place / "damaged-1" / "db").is_dir()
     assert not (place / "needs-repair").exists()
 
@@ -268,7 +268,7 @@ def test_a_member_whose_store_is_damaged_gets_another_from_the_others(tmp_path: 
 def test_nodes_serve_on_a_python_that_was_built_for_old_kernels(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As that of conda-forge is: it lacks names of what every kernel in use has."""
+    """Such builds, like the one from conda-forge, lack constants for features that all current kernels have."""
     (tmp_path / "sitecustomize.py").write_text("import socket\nvars(socket).pop('TCP_NOTSENT_LOWAT', None)\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with running_cluster(folder=tmp_path / "nodes") as cluster:

@@ -1,4 +1,4 @@
-"""What the terminal shows."""
+"""Tests for the terminal output of ``cluster up``."""
 
 import io
 
@@ -11,10 +11,10 @@ THREE = plan(3, "./data", 4437)
 PIDS = {"n1": 11, "n2": 12, "n3": 13}
 FIRST = """\
 
-three nodes ready, on this machine: what is acknowledged is on 2 of 3, so any one may die
+three nodes ready on this machine: acknowledged writes are on 2 of 3 nodes, so any one can fail
 
   n1  http://127.0.0.1:4437  pid 11
-  n2  http://127.0.0.1:4447  pid 12  leads
+  n2  http://127.0.0.1:4447  pid 12  leader
   n3  http://127.0.0.1:4457  pid 13
 
 try it in another terminal, on any node:
@@ -22,15 +22,15 @@ try it in another terminal, on any node:
   curl -i -X POST http://127.0.0.1:4447/v1/stream/hello -H 'Content-Type: text/plain' -d 'first'
   curl -i 'http://127.0.0.1:4457/v1/stream/hello?offset=-1'
 
-kill the leader, and see the others go on:  kill -9 12
-ctrl-C here stops all
+kill the leader to test failover:  kill -9 12
+press Ctrl-C to stop all nodes
 ready http=127.0.0.1:4437,127.0.0.1:4447,127.0.0.1:4457 ops=127.0.0.1:4440,127.0.0.1:4450,127.0.0.1:4460 \
 nodes=n1,n2,n3 pids=11,12,13 data=./data
 """
 
 
 class Terminal(io.StringIO):
-    """Says that it is one."""
+    """A text buffer that reports itself as a terminal."""
 
     def isatty(self) -> bool:
         return True
@@ -42,27 +42,29 @@ def out() -> io.StringIO:
 
 
 @pytest.fixture
-def screen(out: io.StringIO) -> Screen:
+def console(out: io.StringIO) -> Screen:
     return Screen(list(PIDS), out, out)
 
 
-def test_the_first_screen(screen: Screen, out: io.StringIO) -> None:
-    screen.ready(THREE, PIDS, "n2")
+def test_the_first_screen(console: Screen, out: io.StringIO) -> None:
+    console.ready(THREE, PIDS, "n2")
     assert out.getvalue() == FIRST
 
 
-def test_the_first_screen_of_one_node(screen: Screen, out: io.StringIO) -> None:
-    screen.ready(plan(1, "d", 80), {"n1": 11}, "n1")
+def test_the_first_screen_of_one_node(console: Screen, out: io.StringIO) -> None:
+    console.ready(plan(1, "d", 80), {"n1": 11}, "n1")
     said = out.getvalue()
-    assert "one node ready, on this machine: what it acknowledged survives kill -9 and power loss" in said
+    assert "one node ready on this machine: acknowledged writes survive kill -9 and power loss" in said
     assert "kill -9 11" not in said
-    assert said.endswith("\nctrl-C here stops it\nready http=127.0.0.1:80 ops=127.0.0.1:83 nodes=n1 pids=11 data=d\n")
+    assert said.endswith(
+        "\npress Ctrl-C to stop the node\nready http=127.0.0.1:80 ops=127.0.0.1:83 nodes=n1 pids=11 data=d\n"
+    )
 
 
-def test_without_a_leader_any_node_is_offered_to_be_killed(screen: Screen, out: io.StringIO) -> None:
-    screen.ready(THREE, PIDS, "")
-    assert "kill a node, and see the others go on:  kill -9 11" in out.getvalue()
-    assert "  leads" not in out.getvalue()
+def test_without_a_leader_any_node_is_offered_to_be_killed(console: Screen, out: io.StringIO) -> None:
+    console.ready(THREE, PIDS, "")
+    assert "kill a node to test failover:  kill -9 11" in out.getvalue()
+    assert "  leader" not in out.getvalue()
 
 
 def test_the_ready_line_holds_a_place_for_a_node_that_died_meanwhile() -> None:
@@ -70,32 +72,36 @@ def test_the_ready_line_holds_a_place_for_a_node_that_died_meanwhile() -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "up", "says"),
+    ("code", "running", "expected"),
     [
-        (-9, ["n2", "n3"], "n1 was killed (SIGKILL); n2 and n3 go on: 2 of 3 are a majority"),
-        (-11, ["n3"], "n1 was killed (SIGSEGV); only n3 left: 1 of 3 is no majority, so requests wait"),
-        (0, ["n2", "n3"], "n1 stopped, as it was asked to; n2 and n3 go on"),
-        (1, [], "n1 failed (exit code 1): its last line says why; no node is left, and nothing that was acknowledged"),
-        (2, ["n2", "n3"], "n1 refused to run (exit code 2): its last line says why; n2 and n3 go on"),
+        (-9, ["n2", "n3"], "n1 was killed (SIGKILL); n2 and n3 are still running: 2 of 3 is a quorum"),
+        (-11, ["n3"], "n1 was killed (SIGSEGV); only n3 is running: 1 of 3 is not a quorum, so requests will time out"),
+        (0, ["n2", "n3"], "n1 shut down cleanly; n2 and n3 are still running"),
+        (
+            1,
+            [],
+            "n1 failed (exit code 1): see its last log line; no node is running, but no acknowledged write is lost",
+        ),
+        (2, ["n2", "n3"], "n1 could not start (exit code 2): see its last log line; n2 and n3 are still running"),
     ],
 )
 def test_why_a_node_ended_and_what_that_means(
-    code: int, up: list[str], says: str, screen: Screen, out: io.StringIO
+    code: int, running: list[str], expected: str, console: Screen, out: io.StringIO
 ) -> None:
-    screen.ended(THREE, THREE.nodes[0], code, up, can_start=True)
-    assert says in out.getvalue()
-    assert out.getvalue().endswith("\npress Enter here to start n1 again\n")
+    console.ended(THREE, THREE.nodes[0], code, running, can_start=True)
+    assert expected in out.getvalue()
+    assert out.getvalue().endswith("\npress Enter to restart n1\n")
 
 
-def test_five_nodes_go_on_without_two(screen: Screen, out: io.StringIO) -> None:
+def test_five_nodes_go_on_without_two(console: Screen, out: io.StringIO) -> None:
     five = plan(5, "d", 4437)
-    screen.ended(five, five.nodes[4], -9, ["n1", "n2", "n3"], can_start=True)
-    assert "; n1, n2 and n3 go on: 3 of 5 are a majority\n" in out.getvalue()
+    console.ended(five, five.nodes[4], -9, ["n1", "n2", "n3"], can_start=True)
+    assert "; n1, n2 and n3 are still running: 3 of 5 is a quorum\n" in out.getvalue()
 
 
-def test_where_nobody_can_press_enter_the_command_is_said(screen: Screen, out: io.StringIO) -> None:
-    screen.ended(THREE, THREE.nodes[1], -9, ["n1", "n3"], can_start=False)
-    assert "to start it again: durable-streams serve --node n2 --data-dir ./data/n2 --http 127.0.0.1:4447" in (
+def test_where_nobody_can_press_enter_the_command_is_said(console: Screen, out: io.StringIO) -> None:
+    console.ended(THREE, THREE.nodes[1], -9, ["n1", "n3"], can_start=False)
+    assert "to restart it: durable-streams serve --node n2 --data-dir ./data/n2 --http 127.0.0.1:4447" in (
         out.getvalue()
     )
 
@@ -104,9 +110,9 @@ def test_reasons_of_signals_without_a_name() -> None:
     assert reason(-64 - 9) == "was killed (signal 73)"
 
 
-def test_a_log_line_is_not_changed_nor_wrapped(screen: Screen, out: io.StringIO) -> None:
+def test_a_log_line_is_not_changed_nor_wrapped(console: Screen, out: io.StringIO) -> None:
     line = "INFO [bold]not markup[/bold] :smile: /a/path 127.0.0.1 " + "x" * 500
-    screen.log("n2", line)
+    console.log("n2", line)
     assert out.getvalue() == f"n2 | {line}\n"
 
 
@@ -129,8 +135,8 @@ def test_a_reader_that_went_away_is_not_missed() -> None:
             raise BrokenPipeError(32, "Broken pipe")
 
     out = io.StringIO()
-    screen = Screen(list(PIDS), Closed(), out)
-    screen.leads("n2")
-    screen.leads("n3")
-    screen.log("n1", "still heard")
-    assert out.getvalue() == "n1 | still heard\n"
+    console = Screen(list(PIDS), Closed(), out)
+    console.leads("n2")
+    console.leads("n3")
+    console.log("n1", "still logged")
+    assert out.getvalue() == "n1 | still logged\n"

@@ -1,4 +1,4 @@
-"""Where a local cluster's nodes are, and what each is told."""
+"""Tests for the layout of a local cluster."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def test_each_node_is_told_what_serve_takes(count: int) -> None:
     assert [config.node for config in configs] == [node.name for node in layout.nodes]
     assert [config.data_dir for config in configs] == [f"/tmp/some data/n{number + 1}" for number in range(count)]
     assert len({config.initial_cluster for config in configs}) == 1
-    assert [member.peer.port for member in configs[0].initial_cluster] == [5002 + 10 * each for each in range(count)]
+    assert [member.peer.port for member in configs[0].initial_cluster] == [5002 + 10 * index for index in range(count)]
     assert [config.listen.peer for config in configs] == [member.peer for member in configs[0].initial_cluster]
 
 
@@ -37,31 +37,31 @@ def test_a_majority(count: int, majority: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("count", "base", "says"),
+    ("count", "base", "expected"),
     [
         (
             2,
             4437,
-            "--nodes 2: an even number costs a node and gains nothing: a majority of 2 is 2, so it survives no loss",
+            "--nodes 2: an even size adds no fault tolerance: the quorum of 2 is 2, so it tolerates 0 failures",
         ),
         (
             4,
             4437,
-            "a majority of 4 is 3, so it survives the loss of 1, and so does a cluster of 3; it can be 1, 3 or 5",
+            "the quorum of 4 is 3, so it tolerates 1 failure, the same as a cluster of 3; use 1, 3 or 5",
         ),
-        (7, 4437, "--nodes 7: each node has a copy of everything"),
-        (0, 4437, "--nodes 0: there must be a node"),
-        (-3, 4437, "--nodes -3: there must be a node"),
-        (3, 0, "--base-port 0: three nodes would take ports 0 to 23"),
-        (5, 65_500, "--base-port 65500: five nodes would take ports 65500 to 65543, and ports are 1 to 65535"),
+        (7, 4437, "--nodes 7: every node stores all data"),
+        (0, 4437, "--nodes 0: a cluster needs at least one node"),
+        (-3, 4437, "--nodes -3: a cluster needs at least one node"),
+        (3, 0, "--base-port 0: three nodes would use ports 0 to 23"),
+        (5, 65_500, "--base-port 65500: five nodes would use ports 65500 to 65543, but ports must be from 1 to 65535"),
     ],
 )
-def test_what_cannot_be(count: int, base: int, says: str) -> None:
+def test_what_cannot_be(count: int, base: int, expected: str) -> None:
     with pytest.raises(ConfigError, match=r".") as refused:
         plan(count, "d", base)
-    assert says in str(refused.value)
+    assert expected in str(refused.value)
 
 
 def test_a_directory_must_be_named() -> None:
-    with pytest.raises(ConfigError, match="must name a directory"):
+    with pytest.raises(ConfigError, match="--data-dir: must not be empty"):
         plan(3, "", 4437)
