@@ -30,7 +30,7 @@ examples:
   durable-streams admin usage              # storage per owner
   durable-streams admin doctor             # write a support bundle
 
-exit codes: 0 done, 1 refused, unreachable or outcome unknown, 2 bad usage
+exit codes: 0 success, 1 rejected, unreachable or outcome unknown, 2 usage error
 """
 _STATUS = """\
 Show the leader and, for each member: readiness, term, first and last log index, committed and applied index, disk
@@ -58,7 +58,7 @@ log lines, tasks and platform. This also works without a leader.
 """
 _ABOUT_FILE = """\
 written: {}
-It has settings, addresses and log lines, which may have paths of streams: look through it before you give it away.
+The bundle contains settings, addresses and log lines, which may include stream paths. Review it before sharing it.
 """
 _TRANSFER = (
     "Transfer leadership to NODE, or to the most up-to-date voter. Requests are delayed briefly but do not fail."
@@ -100,7 +100,7 @@ def _configure_backup(parser: CommandParser) -> None:
     def action(name: str, summary: str, description: str) -> CommandParser:
         child = parser.add_command(name, summary)
         child.define(partial(_handle, partial(backup.execute, name)), description, backup.EPILOG)
-        child.add_argument("place", metavar="PLACE", help="a directory, or s3://BUCKET/PREFIX")
+        child.add_argument("repository", metavar="REPOSITORY", help="a directory, or s3://BUCKET/PREFIX")
         return child
 
     create = action("create", "create a backup", backup.CREATE)
@@ -117,7 +117,7 @@ def _configure_backup(parser: CommandParser) -> None:
             metavar="SIZE",
             type=argtypes.size,
             default=backup.RATE,
-            help="read at most this much per second (default 50MiB)",
+            help="read limit per second (default 50MiB)",
         )
 
 
@@ -144,7 +144,7 @@ def _handle(action: _Action, parser: CommandParser, argv: list[str], environ: Ma
     except AdminError as error:
         return common.failed(str(error), common.EXIT_FAILED)
     except KeyboardInterrupt:
-        sys.stderr.write("durable-streams: interrupted: a change that was asked for may yet happen\n")
+        sys.stderr.write("durable-streams: interrupted; a change that was already requested may still take effect\n")
         return common.EXIT_FAILED
     return common.EXIT_OK
 
@@ -185,8 +185,8 @@ async def _transfer(admin: Admin, to: str | None, *, as_json: bool) -> str:
     await admin.change(MemberChangeRequest(transfer=to or ""))
     now = await admin.leader()
     if to not in (None, now.leader):
-        raise AdminError(f"{now.leader} leads in term {now.term}, and not {to}. Next step: ask again")
-    return admin_output.leader_json(now) if as_json else f"{now.leader} leads in term {now.term}\n"
+        raise AdminError(f"the leader in term {now.term} is {now.leader}, not {to}. Next step: retry the transfer")
+    return admin_output.leader_json(now) if as_json else f"{now.leader} is the leader in term {now.term}\n"
 
 
 async def _doctor(admin: Admin, given: str | None) -> str:
@@ -200,7 +200,7 @@ async def _doctor(admin: Admin, given: str | None) -> str:
     files = {"status.json": status, "failures.json": failures}
     content = archive(diagnosis.parts, files, int(now.timestamp()))
     lines = [f"{node}: {', '.join(sorted(texts))}" for node, texts in sorted(diagnosis.parts.items())]
-    lines += [f"{target} does not answer: {why}" for target, why in sorted(diagnosis.failures.items())]
+    lines += [f"{target} is unreachable: {why}" for target, why in sorted(diagnosis.failures.items())]
     file = given or f"durable-streams-doctor-{now:%Y%m%dT%H%M%SZ}.tar.gz"
     said = "".join(f"{printable(line)}\n" for line in [*lines, *_ABOUT_FILE.format(file).splitlines()])
     if file == "-":
@@ -208,10 +208,12 @@ async def _doctor(admin: Admin, given: str | None) -> str:
         sys.stderr.write(said)
         return ""
     try:
-        with open(file, "xb") as output:  # noqa: ASYNC230  # nothing else runs here
+        with open(file, "xb") as output:  # noqa: ASYNC230  # blocking is harmless: no other task is running
             output.write(content)
     except OSError as error:
-        raise AdminError(f"cannot write {file}: {error.strerror}. Next step: name another file with --file") from error
+        raise AdminError(
+            f"cannot write {file}: {error.strerror}. Next step: choose another path with --file"
+        ) from error
     return said
 
 
@@ -240,9 +242,9 @@ def _become(node: str, reply: MemberChangeResponse) -> str:
     """Describe the member's state after the change."""
     member = next((each for each in reply.members if each.node == node), None)
     if member is None:
-        return f"{node} belongs to the cluster no more. Its process can be ended, and its data directory deleted"
+        return f"{node} was removed from the cluster. You can stop its process and delete its data directory"
     if member.voter:
         return f"{node} is a voter"
     if member.auto_promote:
-        return f"{node} is a learner, and a voter as soon as it has caught up: see durable-streams admin status"
-    return f"{node} is a learner until it is promoted: durable-streams admin promote {node}"
+        return f"{node} is a learner and will be promoted when it has caught up: see durable-streams admin status"
+    return f"{node} is a learner. To promote it, run: durable-streams admin promote {node}"

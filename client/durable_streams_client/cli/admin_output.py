@@ -1,4 +1,4 @@
-"""Tables and JSON documents for the replies of the ``admin`` commands."""
+"""Tables and JSON documents for the output of the ``admin`` commands."""
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
@@ -13,7 +13,7 @@ _ROLES: Mapping[int, str] = {
     NodeStatusResponse.LEADER: "leader",
 }
 _GIB = 2**30
-_NOT_CURRENT = "no leader was heard from: this is what the node that was asked knows, and may be out of date"
+_NOT_CURRENT = "the contacted node could not reach a leader, so this information may be stale"
 
 
 # --- Tables
@@ -22,14 +22,14 @@ _NOT_CURRENT = "no leader was heard from: this is what the node that was asked k
 def status_text(reply: StatusResponse) -> str:
     """Return a header, a row for each member, and a note for each member that is unreachable or not ready."""
     answer = sum(row.reachable for row in reply.members)
-    leads = f"led by {reply.leader} in term {reply.term}" if reply.leader else f"nobody leads, in term {reply.term}"
-    lines = [f"cluster {reply.cluster}, {leads}; {answer} of {len(reply.members)} members answer", ""]
+    leads = f"leader {reply.leader} in term {reply.term}" if reply.leader else f"no leader in term {reply.term}"
+    lines = [f"cluster {reply.cluster}, {leads}; {answer} of {len(reply.members)} members reachable", ""]
     head = "NODE MEMBER ROLE STATE ADDRESS TERM FIRST LAST COMMITTED APPLIED LAG DISK VERSION"
     lines += table([head.split(" "), *map(_row, reply.members)])
     notes = [] if reply.leader_confirmed else [_NOT_CURRENT]
     for row in reply.members:
         if not row.reachable:
-            notes.append(f"{row.member.node} does not answer: {row.error}")
+            notes.append(f"{row.member.node} is unreachable: {row.error}")
         notes += [f"{row.member.node} is not ready: {reason}" for reason in row.report.not_ready]
     return "\n".join([*lines, *([""] if notes else []), *map(printable, notes)]) + "\n"
 
@@ -39,13 +39,13 @@ def members_text(reply: StatusResponse) -> str:
     members = [row.member for row in reply.members]
     rows = [(each.node, _kind(each), each.address, str(each.instance_id)) for each in members]
     notes = [] if reply.leader_confirmed else ["", _NOT_CURRENT]
-    return "\n".join([*table([("NODE", "MEMBER", "ADDRESS", "DIRECTORY"), *rows]), *notes]) + "\n"
+    return "\n".join([*table([("NODE", "MEMBER", "ADDRESS", "INSTANCE ID"), *rows]), *notes]) + "\n"
 
 
 def usage_text(owners: Sequence[OwnerUsage]) -> str:
-    """Return a row for each owner, or why there is none."""
+    """Return a row for each owner, or a notice if there are none."""
     if not owners:
-        return "no stream is known to be anybody's: that takes the setting auth-file\n"
+        return "no streams have an owner; ownership is recorded only if the auth-file setting is used\n"
     rows = [(each.owner, str(each.streams), str(each.stored_bytes)) for each in owners]
     return "\n".join(table([("OWNER", "STREAMS", "BYTES"), *rows])) + "\n"
 
@@ -68,7 +68,7 @@ def _row(row: MemberStatus) -> Sequence[str]:
 def _kind(member: Member) -> str:
     if member.voter:
         return "voter"
-    return "learner, to be a voter" if member.auto_promote else "learner"
+    return "learner (auto-promote)" if member.auto_promote else "learner"
 
 
 def _state(row: MemberStatus) -> str:
@@ -90,14 +90,13 @@ def status_json(reply: StatusResponse) -> str:
 
 def members_json(reply: StatusResponse) -> str:
     """Return the membership."""
-    return _json(
-        {"cluster": reply.cluster, "current": reply.leader_confirmed} | _listed(row.member for row in reply.members)
-    )
+    summary = {"cluster": reply.cluster, "leader_confirmed": reply.leader_confirmed}
+    return _json(summary | _listed(row.member for row in reply.members))
 
 
 def change_json(reply: MemberChangeResponse) -> str:
     """Return the membership after a change."""
-    return _json({"cluster": reply.cluster, "text": reply.message} | _listed(reply.members))
+    return _json({"cluster": reply.cluster, "message": reply.message} | _listed(reply.members))
 
 
 def usage_json(owners: Sequence[OwnerUsage]) -> str:
@@ -113,7 +112,7 @@ def leader_json(reply: StatusResponse) -> str:
 
 def _about(reply: StatusResponse) -> dict[str, object]:
     leader = reply.leader or None
-    return {"cluster": reply.cluster, "leader": leader, "term": reply.term, "current": reply.leader_confirmed}
+    return {"cluster": reply.cluster, "leader": leader, "term": reply.term, "leader_confirmed": reply.leader_confirmed}
 
 
 def _listed(members: Iterable[Member]) -> dict[str, object]:
@@ -123,11 +122,11 @@ def _listed(members: Iterable[Member]) -> dict[str, object]:
 def _member(member: Member) -> dict[str, object]:
     return {
         "node": member.node,
-        # As text: it has more digits than JavaScript and jq keep of a number.
-        "incarnation": str(member.instance_id),
+        # A string, because JavaScript and jq would lose digits of a 63-bit number.
+        "instance_id": str(member.instance_id),
         "address": member.address,
         "voter": member.voter,
-        "rises": member.auto_promote,
+        "auto_promote": member.auto_promote,
     }
 
 

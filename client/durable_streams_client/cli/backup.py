@@ -16,7 +16,7 @@ from durable_streams_client.cli.output import Progress, printable, table
 RATE = 50 * 2**20
 """The default read limit in bytes per second. It leaves disk bandwidth for the node."""
 NICE = 10
-"""These commands may run on a node's machine, where appends take priority."""
+"""The process's niceness. These commands may run on a node's machine, where appends take priority."""
 
 DESCRIPTION = "Back up a whole cluster to a directory or an S3-compatible bucket."
 CREATE = """\
@@ -25,7 +25,7 @@ earlier backup of the same node contains are not read or stored again.
 """
 VERIFY = "Read backups and verify the checksum of each file. Only a restore tests a backup completely."
 EPILOG = """\
-PLACE is a directory or s3://BUCKET/PREFIX. S3 needs durable-streams-cluster[s3] and uses the standard AWS settings
+REPOSITORY is a directory or s3://BUCKET/PREFIX. S3 needs durable-streams-cluster[s3] and uses the standard AWS settings
 (AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY).
 
 examples:
@@ -35,7 +35,7 @@ examples:
   durable-streams admin backup verify /mnt/backups
   durable-streams admin restore /mnt/backups /var/lib/durable-streams
 
-exit codes: 0 done, 1 refused, damaged or unreachable, 2 bad usage
+exit codes: 0 success, 1 rejected, corrupt or unreachable, 2 usage error
 """
 
 
@@ -44,7 +44,7 @@ async def execute(action: str, options: argparse.Namespace) -> str:
     if os.getpriority(os.PRIO_PROCESS, 0) < NICE:
         os.setpriority(os.PRIO_PROCESS, 0, NICE)
     try:
-        kept = await asyncio.to_thread(place, options.place, os.environ)
+        kept = await asyncio.to_thread(place, options.repository, os.environ)
         match action:
             case "create":
                 return await _create(kept, options)
@@ -70,21 +70,21 @@ async def _create(kept: Place, options: argparse.Namespace) -> str:
         gone = await asyncio.to_thread(operations.tidy, kept, options.keep, datetime.now(UTC), made.cluster)
     if options.output == "json":
         return _as_json([made])
-    said = f"{made.id}: {_bytes(made.size)} of {made.node}, up to entry {made.index}; {_bytes(bar.done)} were new\n"
+    said = f"{made.id}: {_bytes(made.size)} from {made.node} at index {made.index}; {_bytes(bar.done)} transferred\n"
     return said + "".join(f"deleted: {each}\n" for each in gone)
 
 
 def _waits() -> None:
     sys.stderr.write(
-        "durable-streams: somebody does away with old backups there, and is waited for; if that was killed, for an "
-        "hour at most\n"
+        "durable-streams: waiting for another process to finish pruning the repository (up to an hour, if it was "
+        "killed)\n"
     )
 
 
 def _verify(kept: Place, id_: str | None, pace: operations.Pace, loop: asyncio.AbstractEventLoop) -> str:
     backups, damaged = ([operations.read(kept, id_)], []) if id_ is not None else operations.listed(kept)
     if not backups and not damaged:
-        raise AdminError("there is no backup. Next step: make one with durable-streams admin backup create")
+        raise AdminError("no backups found. Next step: create one with durable-streams admin backup create")
     with Progress(sys.stderr.isatty()) as bar:
 
         def moved(count: int, total: int) -> None:
@@ -93,9 +93,9 @@ def _verify(kept: Place, id_: str | None, pace: operations.Pace, loop: asyncio.A
 
         wrong = [*damaged, *operations.check(backups, kept, moved)]
     if wrong:
-        step = "Next step: delete what is damaged, and make another backup: it stores anew what is missing"
+        step = "Next step: delete the corrupt files and create a new backup, which uploads missing files again"
         raise AdminError(f"{'; '.join(wrong)}. {step}")
-    return "".join(f"{each.id}: as it was stored\n" for each in backups)
+    return "".join(f"{each.id}: ok\n" for each in backups)
 
 
 def _bytes(size: int) -> str:
@@ -107,7 +107,7 @@ def _as_table(found: list[Manifest]) -> str:
         (each.id, each.taken_at, each.cluster, each.node, str(each.index), _bytes(each.size), each.version)
         for each in found
     ]
-    return "\n".join(table([("BACKUP", "TAKEN AT", "CLUSTER", "NODE", "ENTRY", "SIZE", "VERSION"), *rows])) + "\n"
+    return "\n".join(table([("BACKUP", "TAKEN AT", "CLUSTER", "NODE", "INDEX", "SIZE", "VERSION"), *rows])) + "\n"
 
 
 def _as_json(found: list[Manifest]) -> str:

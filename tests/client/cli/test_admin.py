@@ -1,4 +1,4 @@
-"""``durable-streams admin``: whom it asks, how often, what it prints, and what it ends with."""
+"""Tests for ``durable-streams admin`` against fake nodes: failover between targets, output and exit codes."""
 
 import json
 import socket
@@ -19,14 +19,14 @@ def run(*argv: str, environ: dict[str, str] | None = None) -> int:
 
 
 @pytest.fixture
-def nowhere() -> str:
-    """An address where nobody listens."""
+def closed_address() -> str:
+    """Return an address on which nothing listens."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
-# --- Who keeps how much.
+# --- Storage usage
 
 
 def test_usage_is_gathered_and_the_most_comes_first(capsys: pytest.CaptureFixture[str]) -> None:
@@ -49,14 +49,14 @@ def test_usage_is_gathered_and_the_most_comes_first(capsys: pytest.CaptureFixtur
     assert "auth-file" in capsys.readouterr().out
 
 
-# --- Whom it asks.
+# --- Target selection
 
 
-def test_nodes_are_asked_one_after_the_other(nowhere: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_nodes_are_asked_one_after_the_other(closed_address: str, capsys: pytest.CaptureFixture[str]) -> None:
     waits, serves, spare = Node(), Node(said=status()), Node(said=status())
     with listening(waits, serves, spare) as targets:
-        assert run("status", "--target", f"{nowhere},{targets}") == 0
-    assert capsys.readouterr().out.startswith("cluster c-1, led by n1 in term 7; 2 of 3 members answer\n")
+        assert run("status", "--target", f"{closed_address},{targets}") == 0
+    assert capsys.readouterr().out.startswith("cluster c-1, leader n1 in term 7; 2 of 3 members reachable\n")
     assert (len(waits.looked), len(serves.looked), len(spare.looked)) == (1, 1, 0)
 
 
@@ -64,21 +64,21 @@ def test_a_node_without_a_leader_is_believed_when_no_other_knows_better(capsys: 
     outdated, current = Node(said=status(current=False)), Node(said=status())
     with listening(outdated, current) as targets:
         assert run("members", "-o", "json", "--target", targets) == 0
-        assert json.loads(capsys.readouterr().out)["current"] is True
+        assert json.loads(capsys.readouterr().out)["leader_confirmed"] is True
         assert run("members", "-o", "json", "--target", outdated.target) == 0
-        assert json.loads(capsys.readouterr().out)["current"] is False
+        assert json.loads(capsys.readouterr().out)["leader_confirmed"] is False
     assert [request.members_only for request in outdated.looked] == [True, True]
 
 
-def test_nobody_answers(nowhere: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_nobody_answers(closed_address: str, capsys: pytest.CaptureFixture[str]) -> None:
     waits = Node()
     with listening(waits) as target:
         for action in (["status"], ["remove", "n2"]):
-            assert run(*action, "--target", nowhere) == 1
+            assert run(*action, "--target", closed_address) == 1
             said = capsys.readouterr()
             assert said.out == ""
-            assert f"no node answers: {nowhere}: " in said.err
-            assert "Next step: name nodes that run, by their --grpc addresses" in said.err
+            assert f"no node is available: {closed_address}: " in said.err
+            assert "Next step: pass the --grpc addresses of running nodes" in said.err
         assert run("status", "--target", target) == 1
     assert "UNAVAILABLE: this node is of no cluster yet: waits for n2" in capsys.readouterr().err
 
@@ -91,54 +91,58 @@ def test_the_environment_names_the_nodes(capsys: pytest.CaptureFixture[str]) -> 
     assert "environment DURABLE_STREAMS_TARGET: 'https://a/' is not HOST:PORT" in capsys.readouterr().err
 
 
-# --- Changes.
+# --- Membership changes
 
 
 @pytest.mark.parametrize(
-    ("argv", "asks", "members", "says"),
+    ("argv", "change", "members", "expected"),
     [
         (
             ["add", "n3=[fd00::3]:4439"],
             MemberChangeRequest(join=Member(node="n3", address="[fd00::3]:4439", auto_promote=True)),
             [N1, N2, N3],
-            "n3 is a learner, and a voter as soon as it has caught up: see durable-streams admin status\n",
+            "n3 is a learner and will be promoted when it has caught up: see durable-streams admin status\n",
         ),
         (
             ["add", "--learner", "n3=c:4439"],
             MemberChangeRequest(join=Member(node="n3", address="c:4439")),
             [N1, N2, Member(node="n3", instance_id=3)],
-            "n3 is a learner until it is promoted: durable-streams admin promote n3\n",
+            "n3 is a learner. To promote it, run: durable-streams admin promote n3\n",
         ),
         (["promote", "n2"], MemberChangeRequest(promote="n2"), [N1, N2], "n2 is a voter\n"),
         (
             ["remove", "n3"],
             MemberChangeRequest(remove="n3"),
             [N1, N2],
-            "n3 belongs to the cluster no more. Its process can be ended, and its data directory deleted\n",
+            "n3 was removed from the cluster. You can stop its process and delete its data directory\n",
         ),
     ],
 )
 def test_a_change(
-    argv: list[str], asks: MemberChangeRequest, members: list[Member], says: str, capsys: pytest.CaptureFixture[str]
+    argv: list[str],
+    change: MemberChangeRequest,
+    members: list[Member],
+    expected: str,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     node = Node(MemberChangeResponse(result=DONE, cluster="c-1", members=members))
     with listening(node) as target:
         assert run(*argv, "--target", target) == 0
-        assert capsys.readouterr().out == says
+        assert capsys.readouterr().out == expected
         assert run(*argv, "--target", target, "-o", "json") == 0
     assert json.loads(capsys.readouterr().out)["members"][0] == {
         "node": "n1",
-        "incarnation": str(2**63 - 25),
+        "instance_id": str(2**63 - 25),
         "address": "10.0.0.1:4439",
         "voter": True,
-        "rises": False,
+        "auto_promote": False,
     }
-    assert node.asked == [asks, asks]
+    assert node.asked == [change, change]
 
 
 def test_without_a_leader_it_asks_again(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr("durable_streams_client.admin.client.AGAIN_S", 0.01)
-    leaderless = MemberChangeResponse(result=NO_LEADER, message="no leader is known here")
+    leaderless = MemberChangeResponse(result=NO_LEADER, message="no known leader")
     one = Node(leaderless)
     two = Node(leaderless, MemberChangeResponse(result=NO_LEADER), MemberChangeResponse(result=DONE, members=[N1]))
     with listening(one, two) as targets:
@@ -146,34 +150,33 @@ def test_without_a_leader_it_asks_again(monkeypatch: pytest.MonkeyPatch, capsys:
         assert (len(one.asked), len(two.asked)) == (3, 3)
         assert run("remove", "n2", "--target", one.target, "--timeout", "200ms") == 1
     said = capsys.readouterr().err
-    assert "nothing was done within 0.2 s: no leader is known here. Next step: see who answers" in said
+    assert "timed out after 0.2 s; nothing was changed: no known leader. Next step: check with" in said
 
 
 @pytest.mark.parametrize(
-    ("reply", "says"),
+    ("reply", "expected"),
     [
         (
             MemberChangeResponse(result=MemberChangeResponse.REJECTED, message="it is the last voter"),
             "error: it is the last voter\n",
         ),
         (
-            MemberChangeResponse(result=MemberChangeResponse.UNKNOWN, message="it takes long"),
-            "error: it may or may not be done: it takes long. Next step: see what came of it with durable-streams "
-            "admin members\n",
+            MemberChangeResponse(result=MemberChangeResponse.UNKNOWN, message="timed out"),
+            "error: outcome unknown: timed out. Next step: check the result with durable-streams admin members\n",
         ),
-        (grpc.StatusCode.INVALID_ARGUMENT, "error: nothing was done: as the test says\n"),
-        (grpc.StatusCode.INTERNAL, "error: it may or may not be done: "),
-        (grpc.StatusCode.UNIMPLEMENTED, "error: no node answers: "),
+        (grpc.StatusCode.INVALID_ARGUMENT, "error: invalid request: as the test says\n"),
+        (grpc.StatusCode.INTERNAL, "error: outcome unknown: "),
+        (grpc.StatusCode.UNIMPLEMENTED, "error: no node is available: "),
     ],
 )
 def test_what_is_not_done_or_not_known_is_asked_of_nobody_else(
-    reply: MemberChangeResponse | grpc.StatusCode, says: str, capsys: pytest.CaptureFixture[str]
+    reply: MemberChangeResponse | grpc.StatusCode, expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node, other = Node(reply), Node(reply)
     with listening(node, other) as targets:
         assert run("promote", "n2", "--target", targets) == 1
     said = capsys.readouterr()
-    assert says in said.err
+    assert expected in said.err
     assert said.out == ""
     nothing_was_asked = reply is grpc.StatusCode.UNIMPLEMENTED
     assert (len(node.asked), len(other.asked)) == (1, int(nothing_was_asked))
@@ -189,19 +192,24 @@ def test_a_transfer_says_who_leads_then(capsys: pytest.CaptureFixture[str]) -> N
     node = Node(MemberChangeResponse(result=DONE), said=status())
     with listening(node) as target:
         assert run("transfer", "--target", target) == 0
-        assert capsys.readouterr().out == "n1 leads in term 7\n"
+        assert capsys.readouterr().out == "n1 is the leader in term 7\n"
         assert run("transfer", "n1", "-o", "json", "--target", target) == 0
-        assert json.loads(capsys.readouterr().out) == {"cluster": "c-1", "leader": "n1", "term": 7, "current": True}
+        assert json.loads(capsys.readouterr().out) == {
+            "cluster": "c-1",
+            "leader": "n1",
+            "term": 7,
+            "leader_confirmed": True,
+        }
         assert run("transfer", "n2", "--target", target) == 1
-    assert "n1 leads in term 7, and not n2. Next step: ask again" in capsys.readouterr().err
+    assert "the leader in term 7 is n1, not n2. Next step: retry the transfer" in capsys.readouterr().err
     assert node.asked == [MemberChangeRequest(transfer=to) for to in ("", "n1", "n2")]
 
 
-# --- What is typed.
+# --- Command line
 
 
 @pytest.mark.parametrize(
-    ("argv", "says"),
+    ("argv", "expected"),
     [
         ([], "required: ACTION"),
         (["stauts"], "invalid choice: 'stauts'"),
@@ -211,15 +219,15 @@ def test_a_transfer_says_who_leads_then(capsys: pytest.CaptureFixture[str]) -> N
         (["add", "n4=d:0"], "'d:0' is not HOST:PORT"),
         (["promote"], "required: NODE"),
         (["status", "--target", "http://a:4438"], "'http://a:4438' is not HOST:PORT of a node's --grpc listener"),
-        (["status", "--target", " ,"], "names no node"),
-        (["status", "--timeout", "20"], "'20' is not a time: write 500ms, 30s, 2m, 12h or 7d"),
+        (["status", "--target", " ,"], "no address given"),
+        (["status", "--timeout", "20"], "'20' is not a valid duration (examples: 500ms, 30s, 2m, 12h, 7d)"),
         (["status", "-o", "xml"], "invalid choice: 'xml'"),
     ],
 )
-def test_bad_usage(argv: list[str], says: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["admin", *argv]) == 2
     out, err = capsys.readouterr()
-    assert says in err
+    assert expected in err
     assert out == ""
 
 
@@ -228,7 +236,7 @@ def test_help(action: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["admin", *action, "--help"]) == 0
     said = capsys.readouterr().out
     assert "examples:\n" in said
-    assert "exit codes: 0 done, 1 refused" in said
+    assert "exit codes: 0 success, 1 rejected" in said
     if action:
         assert "(default DURABLE_STREAMS_TARGET, else" in " ".join(said.split())
 

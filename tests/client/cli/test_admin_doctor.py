@@ -1,4 +1,4 @@
-"""``durable-streams admin doctor``: one file, from every node that can be found."""
+"""Tests for ``durable-streams admin doctor``, which writes a support bundle."""
 
 import io
 import json
@@ -8,41 +8,43 @@ from pathlib import Path
 
 import pytest
 
-from tests.client.cli.test_admin import nowhere, run
+from tests.client.cli.test_admin import closed_address, run
 from tests.client.fake_admin import Node, listening, status
 from tests.support.cluster_process import kill, running_cluster, until_gone
 
-__all__ = ["nowhere"]
+__all__ = ["closed_address"]
 
 ABOUT = {"status.json", "failures.json"}
 PARTS = {"settings.toml", "ready.txt", "metrics.txt", "log.txt", "process.json", "tasks.txt"}
 
 
 def contents(file: Path) -> dict[str, str]:
-    """By name, without the folder of all."""
+    """Return the files of a bundle by name, relative to its top-level directory."""
     with tarfile.open(file) as tar:
         files = {entry.name.removeprefix("durable-streams-doctor/"): tar.extractfile(entry) for entry in tar}
         return {name: each.read().decode() for name, each in files.items() if each is not None}
 
 
-def test_of_those_that_answer_and_of_none(tmp_path: Path, nowhere: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_of_those_that_answer_and_of_none(
+    tmp_path: Path, closed_address: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = tmp_path / "out.tar.gz"
     node = Node(said=status())
     with listening(node) as target:
-        assert run("doctor", "--file", str(file), "--target", f"{nowhere},{target}") == 0
+        assert run("doctor", "--file", str(file), "--target", f"{closed_address},{target}") == 0
         said = capsys.readouterr().out
-        assert f"{nowhere} does not answer: " in said
+        assert f"{closed_address} is unreachable: " in said
         assert f"written: {file}\n" in said
         found = contents(file)
         folder = target.replace(":", "_")
         assert found[f"{folder}/log.txt"] == "all is well\n"
-        assert set(found) == {*ABOUT, f"{folder}/log.txt", f"{folder}/_evil"}, "nothing leaves its folder"
-        assert list(json.loads(found["failures.json"])) == [nowhere]
+        assert set(found) == {*ABOUT, f"{folder}/log.txt", f"{folder}/_evil"}, "file names are sanitized"
+        assert list(json.loads(found["failures.json"])) == [closed_address]
         assert json.loads(found["status.json"])["leader"] == "n1"
         assert run("doctor", "--file", str(file), "--target", target) == 1
-        assert "File exists. Next step: name another file with --file" in capsys.readouterr().err
-    assert run("doctor", "--file", str(tmp_path / "none"), "--target", nowhere) == 1
-    assert "no node answers" in capsys.readouterr().err
+        assert "File exists. Next step: choose another path with --file" in capsys.readouterr().err
+    assert run("doctor", "--file", str(tmp_path / "none"), "--target", closed_address) == 1
+    assert "no node is available" in capsys.readouterr().err
     assert not (tmp_path / "none").exists()
 
 
@@ -53,7 +55,7 @@ def test_a_node_that_hangs_hides_no_other(capsysbinary: pytest.CaptureFixture[by
         hung = f"127.0.0.1:{hangs.getsockname()[1]}"
         assert run("doctor", "--file", "-", "--target", f"{target},{hung}", "--timeout", "2s") == 0
     said = capsysbinary.readouterr()
-    assert f"{hung} does not answer: no answer within 1 s\n".encode() in said.err
+    assert f"{hung} is unreachable: no response within 1 s\n".encode() in said.err
     with tarfile.open(fileobj=io.BytesIO(said.out)) as tar:
         assert any(name.endswith("/log.txt") for name in tar.getnames())
 
@@ -80,4 +82,4 @@ def test_one_address_leads_to_all_nodes_that_run_and_none_need_lead(
         words = ["doctor", "--file", str(tmp_path / "one"), "--target", f"{first},{last}", "--timeout", "10s"]
         assert run(*words) == 0
         assert {name.partition("/")[0] for name in contents(tmp_path / "one")} == {*ABOUT, "n3"}
-        assert f"{first} does not answer: " in capsys.readouterr().out
+        assert f"{first} is unreachable: " in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""``durable-streams admin`` against real nodes: members are seen, go, come and lead."""
+"""Tests for ``durable-streams admin`` against real nodes: status, membership changes and leadership transfer."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.integration
 
 
 def admin(targets: list[str], *argv: str, code: int = 0) -> str:
-    """What it prints."""
+    """Run an admin command and check its exit code. Return standard output on success, else standard error."""
     out, err = io.StringIO(), io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         ended = command.main(["admin", *argv, "--target", ",".join(targets)])
@@ -30,16 +30,16 @@ def test_members_are_seen_go_come_and_lead(tmp_path: Path) -> None:
     with running_cluster(folder=tmp_path) as cluster:
         targets, leader = cluster.targets, cluster.leader()
         status = json.loads(admin(targets, "status", "-o", "json"))
-        assert (status["leader"], status["current"]) == (leader, True)
+        assert (status["leader"], status["leader_confirmed"]) == (leader, True)
         assert [row["node"] for row in status["members"]] == cluster.names
         assert all(row["reachable"] and row["ready"] and row["voter"] for row in status["members"])
         assert [row["role"] for row in status["members"]].count("leader") == 1
         assert all(0 < row["disk_free_bytes"] <= row["disk_size_bytes"] for row in status["members"])
-        assert f"led by {leader} in term " in admin(targets, "status")
+        assert f"leader {leader} in term " in admin(targets, "status")
         report_is_for_the_same_cluster_only(f"{LOOPBACK}:{cluster.base_port + 2}", status["cluster"])
 
-        # Who leads hands that over before it goes.
-        assert admin(targets, "remove", leader).startswith(f"{leader} belongs to the cluster no more")
+        # The leader transfers leadership before it is removed.
+        assert admin(targets, "remove", leader).startswith(f"{leader} was removed from the cluster")
         left = [name for name in cluster.names if name != leader]
         rest = [target for name, target in zip(cluster.names, targets, strict=True) if name != leader]
         assert "no member has this name. Next step: see who" in admin(rest, "remove", leader, code=1)
@@ -49,8 +49,8 @@ def test_members_are_seen_go_come_and_lead(tmp_path: Path) -> None:
 
         leads = json.loads(admin(rest, "status", "-o", "json"))["leader"]
         (other,) = set(left) - {leads}
-        assert admin(rest, "transfer", other).startswith(f"{other} leads in term ")
-        assert admin(rest, "transfer").startswith(f"{leads} leads in term ")
+        assert admin(rest, "transfer", other).startswith(f"{other} is the leader in term ")
+        assert admin(rest, "transfer").startswith(f"{leads} is the leader in term ")
         said = admin(rest, "transfer", leader, code=1)
         assert f"{leader} does not take over: it has to be a voter" in said
 
@@ -72,11 +72,11 @@ def a_node_that_cannot_ask_is_taken_in(targets: list[str], folder: Path) -> None
     try:
         until_it_waits(waiting)
         assert f"at {address} is n4, and not n5" in admin(targets, "add", f"n5={address}", code=1)
-        assert admin(targets, "add", "--learner", f"n4={address}").startswith("n4 is a learner until it is promoted")
+        assert admin(targets, "add", "--learner", f"n4={address}").startswith("n4 is a learner. To promote it")
         process.wait_ready()
         rows = {row["node"]: row for row in json.loads(admin(targets, "status", "-o", "json"))["members"]}
-        assert (rows["n4"]["reachable"], rows["n4"]["voter"], rows["n4"]["rises"]) == (True, False, False)
-        assert admin(targets, "remove", "n4").startswith("n4 belongs to the cluster no more")
+        assert (rows["n4"]["reachable"], rows["n4"]["voter"], rows["n4"]["auto_promote"]) == (True, False, False)
+        assert admin(targets, "remove", "n4").startswith("n4 was removed from the cluster")
         assert "was removed: an empty one may join" in admin(targets, "add", f"n4={address}", code=1)
         assert process.terminate() == 0
     finally:
@@ -85,7 +85,7 @@ def a_node_that_cannot_ask_is_taken_in(targets: list[str], folder: Path) -> None
 
 
 def until_it_waits(server: Server) -> None:
-    """Its listener for clients is open, and says that it is of no cluster."""
+    """Wait until the node's gRPC listener reports that it has not joined a cluster."""
     target = f"{LOOPBACK}:{server.ports['grpc']}"
     while "this node is of no cluster yet: cannot join by" not in admin([target], "status", code=1):
         assert server.process is not None

@@ -1,9 +1,10 @@
-"""Backups of a cluster, in a folder or in a bucket of an S3-compatible store.
+"""Incremental cluster backups in a directory or an S3-compatible bucket.
 
-::
+A repository contains:
 
-    PLACE/backups/20261220T055238Z-1234.json    what one consists of; it is there once all of its files are
-    PLACE/files/<SHA-256>                       each file, however many backups have it
-    PLACE/running/20261220T060001Z-backups-*    one is being made: nothing is tidied away that it may count on
-    PLACE/running/20261220T060001Z-tidy-*       old ones are done away with: who makes one waits
+- ``backups/<ID>.json``: the manifest of one backup. It is written last, after all of the backup's files.
+- ``files/<SHA-256>``: file contents, stored once and shared between backups.
+- ``running/<TIME>-backups-*``: the marker of a running backup. Pruning deletes no files while it exists.
+- ``running/<TIME>-tidy-*``: the marker of a running prune. New backups wait while it exists.
+- ``running/<TIME>-restore-*``: the marker of a running restore. Pruning deletes nothing while it exists.
 """

@@ -1,4 +1,4 @@
-"""What a backup consists of, as JSON. Pure."""
+"""The backup manifest and its JSON encoding. The field names are the keys of the stored JSON."""
 
 import json
 import re
@@ -11,32 +11,32 @@ FORMAT = 1
 
 @dataclass(frozen=True, slots=True)
 class StoredFile:
-    """One file of a data directory."""
+    """One file of a backed-up data directory."""
 
     path: str
     size: int
     sha256: str
-    """In hexadecimal; it is stored under that name."""
+    """The hexadecimal digest of the content, which is also its name in the repository."""
     mark: str
-    """See ``CheckpointFile`` in admin.proto."""
+    """The ``content_id`` of ``CheckpointFile`` in admin.proto. Like an ETag; empty if the content can change."""
 
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """One backup."""
+    """The description of one backup: its origin and its files."""
 
     id: str
-    """Of later ones it sorts behind."""
+    """The backup ID. It begins with the start time, so IDs sort chronologically."""
     taken_at: str
-    """When it began: all that was acknowledged before is in it."""
+    """The start time in RFC 3339 format. The backup contains every write acknowledged before it."""
     cluster: str
     node: str
-    """Whose files these are."""
+    """The node that was backed up."""
     incarnation: str
-    """Of its data directory; as text, for it has more digits than JavaScript and jq keep of a number."""
+    """The instance ID of the node's data directory. A string, because JavaScript and jq would lose digits."""
     term: int
     index: int
-    """The newest log entry in it, or one shortly before that."""
+    """The index of the last log entry in the backup, or of an entry shortly before it."""
     version: str
     feature_level: int
     files: tuple[StoredFile, ...]
@@ -44,40 +44,47 @@ class Manifest:
 
     @property
     def size(self) -> int:
-        """Bytes of all files."""
+        """The total size of the files, in bytes."""
         return sum(each.size for each in self.files)
 
     def to_json(self) -> bytes:
-        """As it is stored."""
+        """Return the manifest in its stored form."""
         return json.dumps(asdict(self), indent=1).encode() + b"\n"
 
 
 def parse(text: bytes) -> Manifest:
-    """Read one. Raises ValueError: it is damaged, or of a newer build."""
+    """Parse and validate a stored manifest.
+
+    Raises:
+        ValueError: The manifest is corrupt or has an unsupported format version.
+    """
     try:
         document = json.loads(text)
         if document["format"] != FORMAT:
-            raise ValueError(f"it is of format {document['format']!r}, and this build reads {FORMAT}")
+            raise ValueError(f"unsupported manifest format {document['format']!r}; this build reads format {FORMAT}")
         files = tuple(StoredFile(**each) for each in document.pop("files"))
         found = Manifest(**document, files=files)
         for each in files:
             _check(each)
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise ValueError(f"it is no description of a backup: {error!r}") from None
+        raise ValueError(f"invalid manifest: {error!r}") from None
     return found
 
 
 def _check(file: StoredFile) -> None:
-    """Raise ValueError: it would lead out of the folder that it is put into, or is no file of a backup."""
+    """Raise ValueError if the entry is malformed or its path could escape the restore directory."""
     path = PurePosixPath(file.path)
     if path.is_absolute() or not path.parts or ".." in path.parts or "\0" in file.path:
-        raise ValueError(f"it names a file {file.path!r}")
+        raise ValueError(f"invalid file path {file.path!r}")
     if not re.fullmatch("[0-9a-f]{64}", file.sha256) or not isinstance(file.size, int) or file.size < 0:
-        raise ValueError(f"what it says of {file.path} is damaged")
+        raise ValueError(f"invalid checksum or size for {file.path}")
 
 
 def known(backups: Iterable[Manifest], incarnation: str) -> Mapping[tuple[str, int, str], str]:
-    """The SHA-256 of what is stored already of a data directory, by path, size and mark."""
+    """Return the SHA-256 of each immutable file in the backups of one data directory.
+
+    The keys are ``(path, size, content ID)``.
+    """
     return {
         (file.path, file.size, file.mark): file.sha256
         for each in backups

@@ -1,4 +1,7 @@
-"""Makes backups, checks them, and does away with old ones."""
+"""Creation, listing, verification and pruning of backups.
+
+Concurrent operations on one repository coordinate through marker files in ``running/``: see :func:`tidy`.
+"""
 
 import asyncio
 import contextlib
@@ -16,41 +19,41 @@ from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifes
 
 BACKUPS, FILES, RUNNING, TIDY, RESTORE = "backups", "files", "running", "tidy", "restore"
 HELD_BYTES = 32 * 1024 * 1024
-"""Of a file that arrives; the rest is on this machine's disk until it is stored."""
+"""The amount of an incoming file that is buffered in memory. A larger file is spooled to a temporary file."""
 FORGOTTEN = timedelta(days=1)
-"""A backup that began so long ago, and has not ended, does not any more."""
+"""The age at which a backup or restore marker is considered abandoned."""
 RENEWED_S = FORGOTTEN.total_seconds() / 4
 TIDIES = timedelta(hours=1)
-"""And so whoever does away with old ones."""
+"""The age at which a prune marker is considered abandoned."""
 LOOK_S = 5.0
-"""How often it is seen whether that one is done."""
+"""The interval between checks for the end of a running prune."""
 _TIME = "%Y%m%dT%H%M%SZ"
 
 _sleep = asyncio.sleep
 Moved = Callable[[int, int], None]
-"""So many bytes more, of so many."""
+"""A progress callback. It receives the number of bytes since the last call and the total number of bytes."""
 
 
 class Copy(Protocol):
-    """What a node gives (``Admin.copy``)."""
+    """The source of a backup, as returned by ``Admin.copy``."""
 
     made: CheckpointManifest
 
     def pieces(self, wanted: Sequence[int]) -> AsyncIterator[bytes]:
-        """Of these files, one after the other; to be called once."""
+        """Yield the contents of the given files in chunks, in order. Call this at most once."""
         ...
 
 
 class Pace:
-    """So many bytes a second, at most."""
+    """A limiter of throughput in bytes per second."""
 
     def __init__(self, rate: int | None) -> None:
-        """None: as fast as it goes."""
+        """Create a limiter for ``rate`` bytes per second. None means unlimited."""
         self._rate = rate
         self._due = 0.0
 
     async def keep(self, size: int) -> None:
-        """Wait after so many bytes more. What was slower for other reasons is not made up for."""
+        """Sleep long enough to account for ``size`` more bytes. Idle time does not build up burst credit."""
         if self._rate is not None:
             now = asyncio.get_running_loop().time()
             self._due = max(self._due, now) + size / self._rate
@@ -58,45 +61,61 @@ class Pace:
 
 
 class Listed(NamedTuple):
-    """All backups, the oldest first."""
+    """The contents of a repository: its backups in ID order (oldest first), and its corrupt manifests."""
 
     backups: list[Manifest]
     damaged: list[str]
-    """Of what is known of others nothing can be used; in words."""
+    """An error message for each manifest that cannot be parsed."""
 
 
 def listed(place: Place) -> Listed:
-    """Look which there are. Raises PlaceError: the place cannot be read."""
+    """List the backups in a repository.
+
+    Raises:
+        PlaceError: The repository cannot be read.
+    """
     found = Listed([], [])
     for name in place.names(BACKUPS):
         try:
             with place.open(f"{BACKUPS}/{name}") as file:
                 text = file.read()
         except FileNotFoundError:
-            continue  # Somebody has done away with it since.
+            continue  # The backup was pruned after the listing.
         try:
             found.backups.append(parse(text))
         except ValueError as error:
-            found.damaged.append(f"{BACKUPS}/{name} is damaged: {error}")
+            found.damaged.append(f"{BACKUPS}/{name} is corrupt: {error}")
     return found
 
 
 def read(place: Place, id_: str) -> Manifest:
-    """One of them. Raises PlaceError: it is not there, or damaged."""
+    """Return the manifest of one backup.
+
+    Raises:
+        PlaceError: The backup does not exist, or its manifest is corrupt or cannot be read.
+    """
     try:
         with place.open(f"{BACKUPS}/{id_}.json") as file:
             return parse(file.read())
     except FileNotFoundError:
-        raise PlaceError(f"there is no backup {id_}. Next step: see which there are with admin backup list") from None
+        raise PlaceError(f"backup {id_} not found. Next step: list the backups with admin backup list") from None
     except ValueError as error:
-        raise PlaceError(f"what is known of backup {id_} cannot be used: {error}") from None
+        raise PlaceError(f"the manifest of backup {id_} is corrupt: {error}") from None
 
 
 @contextlib.asynccontextmanager
 async def running(place: Place, began: datetime, waits: Callable[[], None] | None = None) -> AsyncIterator[None]:
-    """For as long as a backup is made; before anything is asked of a node, which does not wait for long.
+    """Mark a backup as running, and wait for any running prune, which could delete files that the backup reuses.
 
-    Whoever does away with old ones is waited for: what this one counts on might go. ``waits`` is called once then.
+    Enter this context before requesting the checkpoint, because a node keeps an unread checkpoint only briefly.
+
+    Args:
+        place: The repository.
+        began: The start time of the backup, in UTC.
+        waits: Called once if the backup has to wait for a prune.
+
+    Raises:
+        PlaceError: The repository cannot be read or written.
     """
     marks = [f"{RUNNING}/{_mark(began, BACKUPS)}"]
     await asyncio.to_thread(place.put, marks[0], io.BytesIO(b""))
@@ -116,7 +135,7 @@ async def running(place: Place, began: datetime, waits: Callable[[], None] | Non
 
 
 async def _renew(place: Place, marks: list[str]) -> None:
-    """A large one takes days, and is not forgotten; what cannot be written now is tried again."""
+    """Write a fresh marker periodically, because a large backup can take days. A failed write is retried next time."""
     while True:
         await asyncio.sleep(RENEWED_S)
         with contextlib.suppress(PlaceError):
@@ -125,21 +144,26 @@ async def _renew(place: Place, marks: list[str]) -> None:
 
 
 async def take(copy: Copy, place: Place, began: datetime, moved: Moved, rate: int | None = None) -> Manifest:
-    """Store what is not there yet of a copy, while this is ``running``.
+    """Upload the files of a checkpoint that the repository lacks, then write the manifest.
+
+    Call this inside :func:`running`.
 
     Args:
-        copy: Of a node's data directory.
-        place: Where backups are.
-        began: Before the copy was asked for.
-        moved: Is told how far it is.
-        rate: Bytes a second, at most; None: as fast as it goes.
+        copy: The checkpoint of a node's data directory.
+        place: The repository.
+        began: The start time of the backup in UTC, taken before the checkpoint was requested.
+        moved: Called after each chunk, with its size and the total number of bytes to download.
+        rate: The download limit in bytes per second. None means unlimited.
+
+    Returns:
+        The manifest of the new backup.
 
     Raises:
-        PlaceError: it cannot be stored.
-        AdminError: the node has ended it.
+        PlaceError: The repository cannot be written, or a file was deleted from it during the backup.
+        AdminError: The node aborted the transfer.
     """
     made = copy.made
-    # Several clusters share a place, and their schedules: idle ones have the same index, too.
+    # Include the cluster ID: clusters can share a repository and a schedule, and idle ones have the same index too.
     id_ = f"{began:{_TIME}}-{made.index}-{made.cluster.removeprefix('c-')[:8]}"
     before = (await asyncio.to_thread(listed, place)).backups
     there = set(await asyncio.to_thread(place.names, FILES))
@@ -151,7 +175,7 @@ async def take(copy: Copy, place: Place, began: datetime, moved: Moved, rate: in
     for number in wanted:
         hashes[number] = await _store(made.files[number], pieces, place, there)
     if not {sha256 for sha256 in hashes if sha256} <= {*await asyncio.to_thread(place.names, FILES)}:
-        raise PlaceError("what was stored is gone: somebody did away with it. Next step: make the backup again")
+        raise PlaceError("files were deleted from the repository during the backup. Next step: run the backup again")
     files = tuple(
         StoredFile(each.path, each.size, sha256 or "", each.content_id)
         for each, sha256 in zip(made.files, hashes, strict=True)
@@ -181,7 +205,7 @@ async def _paced(pieces: AsyncIterator[bytes], rate: int | None, moved: Callable
 
 
 async def _store(file: CheckpointFile, pieces: AsyncIterator[bytes], place: Place, there: set[str]) -> str:
-    """Take in one file, and store it by its SHA-256, unless it is there."""
+    """Download one file and store it under its SHA-256, unless it is already stored. Return the digest."""
     digest, left = hashlib.sha256(), file.size
     with SpooledTemporaryFile(HELD_BYTES) as held:
         while left:
@@ -198,7 +222,16 @@ async def _store(file: CheckpointFile, pieces: AsyncIterator[bytes], place: Plac
 
 
 def check(backups: Iterable[Manifest], place: Place, moved: Moved) -> list[str]:
-    """Read every file of these backups; what is wrong with it, in words. Raises PlaceError."""
+    """Read every file of the given backups and verify its checksum.
+
+    Args:
+        backups: The backups to verify. A shared file is read only once.
+        place: The repository.
+        moved: Called after each chunk, with its size and the total number of bytes to read.
+
+    Returns:
+        A message for each file that is missing, unreadable or corrupt.
+    """
     files = {file.sha256: (file, each.id) for each in backups for file in each.files}
     total, wrong = sum(file.size for file, _ in files.values()), []
     for file, id_ in files.values():
@@ -212,12 +245,12 @@ def check(backups: Iterable[Manifest], place: Place, moved: Moved) -> list[str]:
             wrong.append(f"{file.path} of {id_} cannot be read: {error}")
             continue
         if found != file.sha256:
-            wrong.append(f"{file.path} of {id_} is damaged: {FILES}/{file.sha256} has another content")
+            wrong.append(f"{file.path} of {id_} is corrupt: checksum mismatch in {FILES}/{file.sha256}")
     return wrong
 
 
 def digest_of(content: "Content | IO[bytes]", moved: Callable[[int], None]) -> str:
-    """The SHA-256 of all that is left in it."""
+    """Read ``content`` to its end and return the hexadecimal SHA-256. ``moved`` receives each chunk's size."""
     digest = hashlib.sha256()
     while piece := content.read(CHUNK_BYTES):
         digest.update(piece)
@@ -226,29 +259,39 @@ def digest_of(content: "Content | IO[bytes]", moved: Callable[[int], None]) -> s
 
 
 def tidy(place: Place, keep: int, now: datetime, cluster: str) -> list[str]:
-    """Do away with all but the newest backups of a cluster, and with files that no backup has.
+    """Delete all but the newest backups of a cluster, and the files that no backup references.
 
-    Whoever makes a backup counts on files that are there. So each marks that it is at work, and then looks for the
-    other: one of them sees it, whatever the order. Who makes one waits; who tidies leaves the files for the next time.
+    A running backup relies on files that are already stored. Both operations therefore write their own marker first and
+    then look for the other's, so at least one of them sees the other in any interleaving. A backup then waits, and a
+    prune leaves the files for its next run. During a restore, nothing is deleted.
+
+    Args:
+        place: The repository.
+        keep: The number of backups to keep, at least 1.
+        now: The current time, in UTC.
+        cluster: The cluster ID. Backups of other clusters are kept.
 
     Returns:
-        The ids of those that are gone.
+        The IDs of the deleted backups.
+
+    Raises:
+        PlaceError: The repository cannot be read or written.
     """
     mark = f"{RUNNING}/{_mark(now, TIDY)}"
     place.put(mark, io.BytesIO(b""))
     try:
         marks = place.names(RUNNING)
         if _running(marks, RESTORE, now, FORGOTTEN):
-            return []  # It may be one of them.
+            return []  # The restore may be reading one of the old backups.
         gone = by_age(each for each in listed(place).backups if each.cluster == cluster)[:-keep]
         for each in gone:
             place.delete(f"{BACKUPS}/{each.id}.json")
         is_free = not _running(marks, BACKUPS, now, FORGOTTEN)
         for left in marks:
-            if not _running([left], "", now, FORGOTTEN):  # Of one that was killed.
+            if not _running([left], "", now, FORGOTTEN):  # Abandoned by a process that was killed.
                 place.delete(f"{RUNNING}/{left}")
         backups, damaged = listed(place)
-        if is_free and not damaged:  # Of one that cannot be read, any file may be.
+        if is_free and not damaged:  # A corrupt manifest could reference any file.
             needed = {file.sha256 for each in backups for file in each.files}
             for name in place.names(FILES):
                 if name not in needed:
@@ -259,13 +302,16 @@ def tidy(place: Place, keep: int, now: datetime, cluster: str) -> list[str]:
 
 
 def by_age(backups: Iterable[Manifest]) -> list[Manifest]:
-    """Those of one cluster, the oldest first: as far as its log had come, for clocks may be wrong."""
+    """Sort the backups of one cluster, oldest first. Use the log position, because clocks may be wrong."""
     return sorted(backups, key=lambda each: (each.term, each.index, each.id))
 
 
 @contextlib.contextmanager
 def restoring(place: Place, now: datetime) -> Iterator[None]:
-    """For as long as one is restored, a day at most: nothing is done away with, where this may say so."""
+    """Mark a restore as running, which blocks pruning for up to a day.
+
+    If the repository is not writable, the restore proceeds without a marker.
+    """
     mark = f"{RUNNING}/{_mark(now, RESTORE)}"
     try:
         place.put(mark, io.BytesIO(b""))
@@ -284,7 +330,7 @@ def _mark(now: datetime, what: str) -> str:
 
 
 def _running(marks: Iterable[str], what: str, now: datetime, forgotten: timedelta) -> bool:
-    """Whether somebody does this now."""
+    """Return whether any marker of the given operation is younger than ``forgotten``."""
     for each in marks:
         began, _, rest = each.partition("-")
         with contextlib.suppress(ValueError):

@@ -1,4 +1,4 @@
-"""Where backups are kept: a folder, or a bucket. What is written is there whole or not at all."""
+"""Backup repositories: a local directory or an S3-compatible bucket. Each write is atomic."""
 
 import os
 from collections.abc import Callable, Iterator, Mapping
@@ -9,42 +9,49 @@ from urllib.parse import urlsplit
 
 CHUNK_BYTES = 1024 * 1024
 AGAIN = 3
-"""So often reading of one name is begun again where it broke off."""
+"""The number of times that a failed read of one object is resumed."""
 
 
 class PlaceError(Exception):
-    """It cannot be read or written; the text says what to do next."""
+    """A backup repository cannot be read or written, or does not contain a usable backup."""
 
 
 class Place(Protocol):
-    """Names are paths below it. Each call blocks, and may raise PlaceError."""
+    """The storage interface for backups.
+
+    Object names are paths relative to the repository's root. Every method blocks and may raise :class:`PlaceError`.
+    """
 
     def names(self, folder: str) -> list[str]:
-        """What is in a folder, sorted, without its name."""
+        """Return the sorted names of the objects in ``folder``, relative to it."""
         ...
 
     def open(self, name: str) -> "Content":
-        """To be read, and closed. Raises FileNotFoundError."""
+        """Open an object for reading. Use the result as a context manager.
+
+        Raises:
+            FileNotFoundError: The object does not exist.
+        """
         ...
 
     def put(self, name: str, content: IO[bytes]) -> None:
-        """Store all that ``content`` has, from where it stands."""
+        """Atomically create or replace an object with ``content``, from its current position to its end."""
         ...
 
     def delete(self, name: str) -> None:
-        """Do away with it, if it is there."""
+        """Delete an object. A missing object is not an error."""
         ...
 
 
 class Content:
-    """What is stored under a name, to be read once. What breaks off is gone on with where it was."""
+    """A sequential reader of one object. After a read error, it reopens the object at the same position."""
 
     def __init__(self, begin: Callable[[int], IO[bytes]], told: Callable[[], AbstractContextManager[None]]) -> None:
-        """Begin to read.
+        """Open the object.
 
         Args:
-            begin: Opens it at a position.
-            told: Makes of errors of reading what ``Place`` says.
+            begin: Opens the object at a byte position.
+            told: Returns a context manager that converts the backend's errors to ``PlaceError``.
         """
         self._begin, self._told = begin, told
         self._at, self._left = 0, AGAIN
@@ -52,11 +59,15 @@ class Content:
             self._file = begin(0)
 
     def read(self, size: int = -1) -> bytes:
-        """The next bytes; none at the end. Raises PlaceError."""
+        """Return up to ``size`` bytes, or all remaining bytes if it is negative. The result is empty at the end.
+
+        Raises:
+            PlaceError: The read failed, and the retries are exhausted.
+        """
         while True:
             try:
                 with self._told():
-                    # Only when it is asked so for all, a bucket's file sees whether that was all.
+                    # An S3 response body checks for truncation on read(None), but not on read(-1).
                     piece = self._file.read(None if size < 0 else size)  # type: ignore[arg-type]
             except PlaceError:
                 self._left -= 1
@@ -77,25 +88,33 @@ class Content:
 
 
 def place(given: str, environ: Mapping[str, str]) -> Place:
-    """``s3://BUCKET[/PREFIX]``, or a folder. Raises PlaceError."""
+    """Return the repository at a location.
+
+    Args:
+        given: A directory path, or ``s3://BUCKET[/PREFIX]``.
+        environ: The environment, from which ``AWS_REGION`` is read.
+
+    Raises:
+        PlaceError: The location is empty or has an unsupported scheme, or the S3 client cannot be created.
+    """
     if not given:
-        raise PlaceError("PLACE is empty: name a folder, or s3://BUCKET/PREFIX")
+        raise PlaceError("REPOSITORY is empty: expected a directory or s3://BUCKET/PREFIX")
     if given.startswith("s3://"):
         url = urlsplit(given)
         return Bucket(url.netloc, url.path.strip("/"), environ)
     if "://" in given:
-        raise PlaceError(f"{given} is neither a folder nor s3://BUCKET/PREFIX")
+        raise PlaceError(f"{given} is neither a directory nor s3://BUCKET/PREFIX")
     return Folder(Path(given))
 
 
 class Folder:
-    """Files on a disk that this machine has. As a node's own, they are for its user alone."""
+    """A repository in a local directory. Like a node's data directory, it is accessible only to its owner."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def names(self, folder: str) -> list[str]:
-        """See ``Place``."""
+        """Return the sorted names of the files in ``folder``, except for partial writes."""
         with _told(self._path / folder):
             try:
                 return sorted(each.name for each in (self._path / folder).iterdir() if each.suffix != ".part")
@@ -103,7 +122,7 @@ class Folder:
                 return []
 
     def open(self, name: str) -> Content:
-        """See ``Place``."""
+        """Open a file for reading."""
 
         def begin(at: int) -> IO[bytes]:
             file = (self._path / name).open("rb")
@@ -113,7 +132,7 @@ class Folder:
         return Content(begin, lambda: _told(self._path / name))
 
     def put(self, name: str, content: IO[bytes]) -> None:
-        """See ``Place``."""
+        """Write a temporary file, fsync it and rename it into place."""
         path = self._path / name
         draft = path.with_name(f"{path.name}.{os.getpid()}.part")
         with _told(path):
@@ -122,7 +141,7 @@ class Folder:
                     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             try:
                 with open(draft, "wb", opener=_own) as file:
-                    # Synced little by little: on the disk of a node, its appends would wait for one large sync.
+                    # Fsync each chunk. On a disk shared with a node, one large fsync would stall the node's appends.
                     while piece := content.read(CHUNK_BYTES):
                         file.write(piece)
                         file.flush()
@@ -133,7 +152,7 @@ class Folder:
                 draft.unlink(missing_ok=True)
 
     def delete(self, name: str) -> None:
-        """See ``Place``."""
+        """Delete a file, if it exists."""
         with _told(self._path / name):
             (self._path / name).unlink(missing_ok=True)
 
@@ -158,16 +177,16 @@ def _told(path: Path) -> Iterator[None]:
         raise
     except OSError as error:
         raise PlaceError(
-            f"{error.filename or path}: {error.strerror}. Next step: see to it, and do it again"
+            f"{error.filename or path}: {error.strerror}. Next step: fix the cause and run the command again"
         ) from error
 
 
 class Bucket:
-    """Of an S3-compatible store. Where that is, and who asks, is as for any AWS program: AWS_ENDPOINT_URL and so on."""
+    """A repository in an S3-compatible bucket. The endpoint and credentials come from the standard AWS settings."""
 
     def __init__(self, bucket: str, prefix: str, environ: Mapping[str, str]) -> None:
         try:
-            import boto3  # only who has a bucket needs it
+            import boto3  # optional dependency
             from boto3.s3.transfer import TransferConfig
             from botocore.exceptions import BotoCoreError, ClientError
         except ModuleNotFoundError:
@@ -179,14 +198,14 @@ class Bucket:
             self._client: Any = boto3.client("s3", region_name=environ.get("AWS_REGION"))
 
     def names(self, folder: str) -> list[str]:
-        """See ``Place``."""
+        """Return the sorted names of the objects under the key prefix ``folder``."""
         prefix = f"{self._prefix}{folder}/"
         with self._told():
             pages = self._client.get_paginator("list_objects_v2").paginate(Bucket=self._bucket, Prefix=prefix)
             return sorted(each["Key"][len(prefix) :] for page in pages for each in page.get("Contents", ()))
 
     def open(self, name: str) -> Content:
-        """See ``Place``."""
+        """Open an object for reading. Failed reads resume with a range request."""
 
         def begin(at: int) -> IO[bytes]:
             behind = {"Range": f"bytes={at}-"} if at else {}
@@ -197,13 +216,13 @@ class Bucket:
         return Content(begin, self._told)
 
     def put(self, name: str, content: IO[bytes]) -> None:
-        """See ``Place``."""
+        """Upload an object."""
         with self._told():
-            # With threads, parts of all files are held in memory until the collector comes: hundreds of megabytes.
+            # Upload without threads: they keep hundreds of megabytes of parts alive until the next garbage collection.
             self._client.upload_fileobj(content, self._bucket, self._prefix + name, Config=self._transfer)
 
     def delete(self, name: str) -> None:
-        """See ``Place``."""
+        """Delete an object, if it exists."""
         with self._told():
             self._client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
 
@@ -214,5 +233,5 @@ class Bucket:
         except self._errors as error:
             if getattr(error, "response", {}).get("Error", {}).get("Code") == "NoSuchKey":
                 raise FileNotFoundError(str(error)) from error
-            step = "Next step: see AWS_ENDPOINT_URL, AWS_REGION and the credentials; they are as for any AWS program"
+            step = "Next step: check AWS_ENDPOINT_URL, AWS_REGION and the AWS credentials"
             raise PlaceError(f"s3://{self._bucket}/{self._prefix}: {error}. {step}") from error

@@ -1,1 +1,1 @@
-"""Backups: what is kept, where, and for how long."""
+"""Tests for backups: manifests, repositories and retention."""

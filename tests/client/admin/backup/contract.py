@@ -1,4 +1,4 @@
-"""What every place for backups does, whatever it is."""
+"""The contract test that every backup repository must pass."""
 
 import io
 
@@ -8,7 +8,7 @@ from durable_streams_client.admin.backup.repository import Place
 
 
 def check(place: Place) -> None:
-    """Put, read, list and delete."""
+    """Exercise put, open, list and delete on an empty repository."""
     assert place.names("files") == []
     for name, content in (("files/b", b"2"), ("files/a", b"1" * 100_000), ("backups/x.json", b"{}")):
         place.put(name, io.BytesIO(content))

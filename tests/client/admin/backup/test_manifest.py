@@ -1,4 +1,4 @@
-"""What a backup consists of: read as it was written, and never led out of its folder by."""
+"""Tests for the backup manifest: encoding, validation and path safety."""
 
 import json
 from dataclasses import replace

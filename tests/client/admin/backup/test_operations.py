@@ -1,4 +1,4 @@
-"""Backups are whole, have nothing twice, and go when they are old, with what only they have."""
+"""Tests for creating, verifying and pruning backups."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ PIECE = 3
 
 
 class Node:
-    """Gives these files; those that end with .sst never change."""
+    """A checkpoint of the given files. ``_`` in a name stands for ``.``, and ``.sst`` files are immutable."""
 
     def __init__(self, incarnation: int = 1, index: int = 1, **files: bytes) -> None:
         self.contents = [*files.values()]
@@ -41,7 +41,7 @@ class Node:
             for start in range(0, len(self.contents[number]), PIECE):
                 self.breaks_after -= 1
                 if self.breaks_after < 0:
-                    raise AdminError("the node has ended it")
+                    raise AdminError("the node aborted the backup")
                 yield self.contents[number][start : start + PIECE]
 
 
@@ -105,7 +105,7 @@ def test_a_damaged_or_missing_file_is_found_and_stored_anew_once_it_is_gone(tmp_
     place.delete(second)
     wrong = operations.check([backup], place, lambda *_: None)
     assert wrong == [
-        f"a.sst of {backup.id} is damaged: {first} has another content",
+        f"a.sst of {backup.id} is corrupt: checksum mismatch in {first}",
         f"b.sst of {backup.id} is missing",
     ]
     place.delete(first)
@@ -136,10 +136,10 @@ def test_nothing_is_tidied_away_under_one_that_is_being_made(tmp_path: Path) -> 
 
 def test_one_that_is_not_there_or_damaged_is_told(tmp_path: Path) -> None:
     place = Folder(tmp_path)
-    with pytest.raises(PlaceError, match="there is no backup x"):
+    with pytest.raises(PlaceError, match="backup x not found"):
         operations.read(place, "x")
     place.put("backups/x.json", io.BytesIO(b"{}"))
-    with pytest.raises(PlaceError, match="backup x cannot be used"):
+    with pytest.raises(PlaceError, match="the manifest of backup x is corrupt"):
         operations.read(place, "x")
 
 
@@ -151,12 +151,12 @@ def test_a_damaged_one_stops_no_other_and_costs_no_file(tmp_path: Path) -> None:
     assert len(operations.tidy(place, 1, NOW, "c")) == 1
     backups, damaged = operations.listed(place)
     assert backups == [newest]
-    assert "backups/x.json is damaged" in damaged[0]
+    assert "backups/x.json is corrupt" in damaged[0]
     assert len(place.names("files")) == 2
 
 
 def test_two_clusters_may_make_one_in_the_same_second(tmp_path: Path) -> None:
-    """Idle ones are at the same index, too: the second one took the place of the first."""
+    """Regression test: idle clusters also have the same index, so one backup overwrote the other."""
     place, nodes = Folder(tmp_path), [Node(1, CURRENT=b"one"), Node(2, CURRENT=b"two")]
     for node, cluster in zip(nodes, ("c-0123456789abcdef", "c-fedcba9876543210"), strict=True):
         node.made.cluster = cluster
@@ -173,7 +173,7 @@ def test_another_cluster_keeps_its_own(tmp_path: Path) -> None:
 
 
 class Meeting(Folder):
-    """Lets another backup begin and end at each step of somebody who tidies, or the other way round."""
+    """A repository that runs a callback just before its n-th list or delete call, to simulate a race."""
 
     def __init__(self, path: Path, at: int, meet: Callable[[], object]) -> None:
         super().__init__(path)
@@ -192,9 +192,9 @@ class Meeting(Folder):
         super().delete(name)
 
 
-@pytest.mark.parametrize("at", range(1, 8))
+@pytest.mark.parametrize("race_at", range(1, 8))
 def test_who_tidies_takes_no_file_of_a_backup_made_meanwhile(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, race_at: int
 ) -> None:
     place = Folder(tmp_path)
     for n in (1, 2, 3):
@@ -211,7 +211,7 @@ def test_who_tidies_takes_no_file_of_a_backup_made_meanwhile(
         with contextlib.suppress(InterruptedError):
             take(Node(index=4, a_sst=b"1"), place, later=4)
 
-    operations.tidy(Meeting(tmp_path, at, meet), 1, datetime.now(UTC), "c")
+    operations.tidy(Meeting(tmp_path, race_at, meet), 1, datetime.now(UTC), "c")
     backups = operations.listed(place).backups
     assert backups[-1].index == (3 if waited else 4)
     assert operations.check(backups, place, lambda *_: None) == []
@@ -229,7 +229,7 @@ def test_no_more_than_so_much_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
 
         monkeypatch.setattr(operations, "_sleep", sleep)
         async for _ in operations._paced(Node(a=b"123456789").pieces([0]), 3, lambda _: None):
-            now[0] += 10 * (len(slept) == 1)  # The first one takes long to store.
+            now[0] += 10 * (len(slept) == 1)  # Storing the first chunk is slow, which must not allow a burst.
         return slept
 
     assert asyncio.run(play()) == [1.0, 1.0, 1.0]
@@ -265,7 +265,7 @@ def test_the_newest_is_the_one_that_holds_most_whatever_a_clock_said(tmp_path: P
 
 
 def test_one_that_takes_days_is_not_forgotten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its mark was taken for that of a process that was killed, and what it had stored was deleted."""
+    """Regression test: the marker of a long backup was considered abandoned, and its files were pruned."""
     monkeypatch.setattr(operations, "RENEWED_S", 0.01)
     place = Folder(tmp_path)
 
@@ -281,12 +281,12 @@ def test_one_that_takes_days_is_not_forgotten(tmp_path: Path, monkeypatch: pytes
 
 
 def test_what_was_done_away_with_meanwhile_makes_no_backup(tmp_path: Path) -> None:
-    class Losing(Folder):
+    class DeletingRepository(Folder):
         def put(self, name: str, content: IO[bytes]) -> None:
             super().put(name, content)
             for each in self.names("files"):
                 self.delete(f"files/{each}")
 
-    with pytest.raises(PlaceError, match="what was stored is gone"):
-        take(Node(CURRENT=b"1"), Losing(tmp_path))
+    with pytest.raises(PlaceError, match="files were deleted from the repository during the backup"):
+        take(Node(CURRENT=b"1"), DeletingRepository(tmp_path))
     assert operations.listed(Folder(tmp_path)).backups == []

@@ -1,4 +1,4 @@
-"""A folder keeps backups; what cannot be written says so, and leaves nothing half."""
+"""Tests for the directory repository: permissions, atomic writes and resumed reads."""
 
 import io
 import sys
@@ -17,7 +17,7 @@ def test_a_folder(tmp_path: Path) -> None:
 
 
 def test_a_folder_is_for_its_user_alone(tmp_path: Path) -> None:
-    """Its files hold all streams; the data directory is not for everybody, either."""
+    """A backup contains all streams, so it is as private as the data directory."""
     Folder(tmp_path / "backups").put("files/1", io.BytesIO(b"x"))
     modes = [(tmp_path / "backups" / each).stat().st_mode & 0o777 for each in ("", "files", "files/1")]
     assert modes == [0o700, 0o700, 0o600]
@@ -64,7 +64,7 @@ def test_what_cannot_be_read_to_its_end_is_not_there(tmp_path: Path) -> None:
 
 
 def test_what_is_no_place_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(PlaceError, match="neither a folder nor s3://"):
+    with pytest.raises(PlaceError, match="neither a directory nor s3://"):
         place("gs://bucket", {})
     monkeypatch.setitem(sys.modules, "boto3", None)
     with pytest.raises(PlaceError, match=r"durable-streams-cluster\[s3\]"):
