@@ -57,7 +57,7 @@ def test_from_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str
     for words, why in (
         (["--read", "a"], "other.toml: No such file or directory: name the cluster's auth-file with --auth-file"),
         (["--auth-file", str(file)], "a token has to allow something"),
-        (["--auth-file", str(file), "--read", "a", "--ttl", "soon"], "is not a time"),
+        (["--auth-file", str(file), "--read", "a", "--ttl", "soon"], "is not a valid duration"),
     ):
         assert main.main(["token", "mint", *words]) == 2
         assert why in capsys.readouterr().err

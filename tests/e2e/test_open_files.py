@@ -74,7 +74,7 @@ def test_as_many_connections_as_fit_and_the_store_goes_on(
 ) -> None:
     with running(LimitedServer(tmp_path, FEW)) as server:
         assert server.process is not None
-        assert "room for 142 connections, not 10000" in server.process.errors
+        assert "max_connections=142 configured_connections=10000" in server.process.errors
         writer = connect(server, clients)
         assert ask(writer, "PUT") == 201
         reader = connect(server, clients)

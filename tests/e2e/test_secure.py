@@ -225,7 +225,7 @@ def test_the_command(place: Any) -> None:
             command, env=clean_environment() | told, capture_output=True, text=True, check=True
         ).stdout
 
-    assert "3 of 3 members answer" in run("admin", "status")
+    assert "3 of 3 members reachable" in run("admin", "status")
     run("append", "typed", "--create", "hello")
     assert run("read", "typed") == "hello"
     assert "n1" in run("admin", "transfer", "n1")

@@ -30,7 +30,7 @@ def masked(text: str) -> str:
     Appends that a tail reads together come in one event.
     """
     text = re.sub(r'"streamCursor":"\d+"', '"streamCursor":"N"', text)
-    text = re.sub(r"^n\d leads now", "nX leads now", text, flags=re.MULTILINE)
+    text = re.sub(r"^n\d is now the leader", "nX is now the leader", text, flags=re.MULTILINE)
     return re.sub(r"\ndata:(?!\{)", "", text)
 
 
@@ -145,10 +145,10 @@ def play_three(readme: str) -> str:
             def said(number: int) -> str:
                 if number == 1:
                     return _first_screen(process)
-                process.wait_line(r"n\d leads now")
+                process.wait_line(r"n\d is now the leader")
                 noticed = "\n".join(process.said_after("ready ")) + "\n"
                 process.type("\n")
-                process.wait_line(f"{leader} is back")
+                process.wait_line(f"{leader} restarted")
                 return noticed
 
             return fill(part, shell, names, said)
@@ -176,7 +176,7 @@ def _first_screen(process: Process) -> str:
 
 def _names(part: str, cluster: LocalCluster) -> tuple[dict[str, str], str]:
     """README's names of nodes, addresses and process ids, and what they are here; and the name of the leader here."""
-    shown = re.findall(r"^  (n\d)  http://(\S+)  pid (\d+)(  leads)?$", part, re.MULTILINE)
+    shown = re.findall(r"^  (n\d)  http://(\S+)  pid (\d+)(  leader)?$", part, re.MULTILINE)
     leader = cluster.leader()
     others = iter(name for name in cluster.names if name != leader)
     pairs: dict[str, str] = {}

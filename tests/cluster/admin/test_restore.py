@@ -85,7 +85,7 @@ def test_an_older_one_can_be_chosen(backups: Folder, tmp_path: Path, capsys: pyt
     assert main.main(command) == 0
     assert json.loads(capsys.readouterr().out)["backup"] == first.id
     assert main.main(["admin", "verify", str(tmp_path / "data")]) == 0
-    assert "sound; n1 of cluster" in capsys.readouterr().out
+    assert "intact; n1 of cluster" in capsys.readouterr().out
     assert main.main(command) == 2
     assert "a backup is restored into an empty directory" in capsys.readouterr().err
 
@@ -219,7 +219,7 @@ def test_of_several_clusters_one_has_to_be_named(
     Folder(place).put(f"backups/{empty.id}.json", io.BytesIO(empty.to_json()))
     assert main.main(["admin", "restore", str(place), str(tmp_path / "data")]) == 1
     said = capsys.readouterr().err
-    assert "there are backups of several clusters" in said
+    assert "has backups of several clusters" in said
     for each in (newest, empty):
         assert f"--backup {each.id}   cluster {each.cluster}" in said
     assert not (tmp_path / "data").exists()
