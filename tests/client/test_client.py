@@ -213,20 +213,20 @@ def test_each_thing_that_can_go_wrong_is_an_error_of_its_own(target: str) -> Non
         await fails(
             raw(client, path=path, body=b"x", content_type=type_, producer=batch(2, 0)),
             e.ProducerFencedError,
-            "epoch 3 of this producer was seen",
+            "producer is fenced: the current epoch is 3",
             epoch=3,
         )
         await fails(
             raw(client, path=path, body=b"x", content_type=type_, producer=batch(3, 5)),
             e.SequenceGapError,
-            "batch 1 comes before batch 5",
+            "sequence gap: expected 1, received 5",
             expected_seq=1,
             received_seq=5,
         )
         await fails(
             raw(client, path=path, body=b"x", content_type=type_, producer=batch(4, 5)),
             e.SequenceGapError,
-            "a new epoch begins with",
+            "a new epoch must start with",
             expected_seq=0,
         )
         await fails(
@@ -239,11 +239,13 @@ def test_each_thing_that_can_go_wrong_is_an_error_of_its_own(target: str) -> Non
         await fails(client.stream("no/such").read(), e.StreamNotFoundError, "no stream at this path")
         await fails(client.stream("no/such").head(), e.StreamNotFoundError, "")
         await fails(client.stream("no/such").append("x"), e.StreamNotFoundError, "")
-        await fails(client.stream(path, content_type="text/html").create(), e.StreamExistsError, "another Content-Type")
+        await fails(
+            client.stream(path, content_type="text/html").create(), e.StreamExistsError, "different Content-Type"
+        )
         await stream.append("x", stream_seq="5")
-        await fails(stream.append("x", stream_seq="4"), e.SeqConflictError, "must be above '5'")
+        await fails(stream.append("x", stream_seq="4"), e.SeqConflictError, "must be greater than '5'")
         end = (await stream.head()).offset
-        await fails(stream.append("x", if_match=f"{9:016d}_{9:016d}"), e.OffsetMismatchError, "ends at", offset=end)
+        await fails(stream.append("x", if_match=f"{9:016d}_{9:016d}"), e.OffsetMismatchError, "tail offset", offset=end)
         await stream.append("y", if_match=end)
         await fails(stream.read("7"), e.BadRequestError, "offset must be -1, now, or an offset", field="offset")
         await fails(stream.read(f"{9:016d}_{9:016d}"), e.RetentionGoneError, "read from -1")

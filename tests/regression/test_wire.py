@@ -164,7 +164,7 @@ def test_what_a_query_holds_is_in_no_log(caplog: pytest.LogCaptureFixture) -> No
                     assert await client.status() in statuses
 
     main()
-    assert "a request failed" in caplog.text
+    assert "HTTP request failed" in caplog.text
     assert "hidden" not in caplog.text
 
 

@@ -119,7 +119,7 @@ def rejected(outcome: Rejected) -> Error:
         case NotFound() | SoftDeleted():
             return _absent(outcome)
         case ConfigMismatch(field):
-            message = f"a stream is here with another {field}"
+            message = f"stream already exists with a different {field}"
             return Error(code=Error.CONFIG_MISMATCH, message=message, field=field)
         case StreamClosed(at):
             return Error(code=Error.STREAM_CLOSED, message="this stream is closed", offset=str(at))
@@ -127,25 +127,25 @@ def rejected(outcome: Rejected) -> Error:
             message = f"the stream holds {expected}"
             return Error(code=Error.CONTENT_TYPE_MISMATCH, message=message, content_type=expected)
         case SeqRegression(last):
-            message = f"stream_seq must be above {last.decode('latin-1')!r}"
+            message = f"stream_seq must be greater than {last.decode('latin-1')!r}"
             return Error(code=Error.SEQUENCE_REGRESSION, message=message, stream_seq=last)
         case OffsetMismatch(at):
-            message = f"the stream ends at {at}, not at if_match"
+            message = f"if_match does not match the tail offset {at}"
             return Error(code=Error.OFFSET_MISMATCH, message=message, offset=str(at))
         case StreamFull(max_bytes):
-            message = f"this stream may hold {max_bytes} bytes; nothing was stored"
+            message = f"append would exceed the stream's size limit of {max_bytes} bytes; nothing was stored"
             return Error(code=Error.STREAM_FULL, message=message, max_bytes=max_bytes)
         case TooManyProducers(most):
-            message = f"{most} producers have written to this stream, the most it remembers: use one of their ids"
+            message = f"stream has reached its limit of {most} producers; reuse an existing producer ID"
             return Error(code=Error.TOO_MANY_PRODUCERS, message=message, max_producers=most)
         case ProducerFenced(epoch):
-            message = f"epoch {epoch} of this producer was seen"
+            message = f"producer is fenced: the current epoch is {epoch}"
             return Error(code=Error.PRODUCER_FENCED, message=message, epoch=epoch)
         case ProducerBadStart(epoch, seq):
-            message = "a new epoch begins with sequence 0"
+            message = "a new epoch must start with sequence 0"
             return Error(code=Error.SEQUENCE_GAP, message=message, expected_seq=0, received_seq=seq, epoch=epoch)
         case ProducerGap(expected, received):
-            message = f"batch {expected} comes before batch {received}"
+            message = f"producer sequence gap: expected {expected}, received {received}"
             return Error(code=Error.SEQUENCE_GAP, message=message, expected_seq=expected, received_seq=received)
         case ForkSourceMissing():
             return Error(code=Error.SOURCE_NOT_FOUND, message="no stream at fork.source", field="fork.source")
@@ -161,10 +161,10 @@ def unread(outcome: ReadRejected) -> Error:
         case NotFound() | SoftDeleted():
             return _absent(outcome)
         case BadOffset():
-            message = "offset is not one that this stream gave out"
+            message = "offset was not issued by this stream"
             return Error(code=Error.BAD_REQUEST, message=message, field="offset")
         case OffsetGone(first):
-            message = "offset belongs to a stream that was here before, or to data no longer kept: read from -1"
+            message = "offset belongs to a deleted stream or to data that is no longer retained; read from -1"
             return Error(code=Error.OFFSET_GONE, message=message, field="offset", offset=str(first))
 
 

@@ -4,12 +4,12 @@ Modules:
     app: Routing and request handling. Start here.
     fast_path: Small appends and catch-up reads without an ASGI task.
     live, fanout: Long-poll and SSE reads, and shared delivery to the readers at a stream's tail.
-    auth: Credentials of a request and their principal.
+    auth: Authentication of requests.
     paths, headers, requests: Decoding of requests into commands and reads (pure).
     responses, caching, sse, event_offsets, pages: Encoding of outcomes and pages (pure, except ``PageRenderer``).
     extensions: The interface through which features add routes.
     mount: The application that a host program mounts for an embedded node.
     tracing: A wrapper that records a span per request.
 
-May depend on ``auth``, ``api`` and the packages below them. It knows neither the HTTP server nor any feature.
+May depend on ``auth``, ``api`` and the packages below them. It must not import the HTTP server or any feature.
 """

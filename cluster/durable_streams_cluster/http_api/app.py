@@ -38,27 +38,27 @@ log = logging.getLogger(__name__)
 
 METHODS = b"GET, HEAD, POST, PUT, DELETE, OPTIONS"
 CORS_METHODS = b"GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
-"""Also what other APIs of this server take: one preflight answer serves them all."""
+"""Includes the methods of the extension APIs, so that one preflight response covers all routes."""
 CACHED_PATHS = 10_000
 CACHED_PATH_BYTES = 256
-"""A longer path is decoded each time."""
+"""Longer paths are not cached."""
 
 T = TypeVar("T")
 
 WELCOME = f"""durable-streams-cluster {__version__}: the Durable Streams protocol, replicated and durable.
 
-A stream is a URL under /v1/stream/. Try it:
+Each stream is a URL under /v1/stream/. Try it:
 
   curl -i -X PUT  http://HOST/v1/stream/hello -H 'Content-Type: text/plain'
   curl -i -X POST http://HOST/v1/stream/hello -H 'Content-Type: text/plain' -d 'hello world'
   curl -N 'http://HOST/v1/stream/hello?offset=-1&live=sse'
 
-The protocol: PROTOCOL.md of durable-streams/durable-streams. This server: README.md of durable-streams-cluster.
+Protocol: PROTOCOL.md in durable-streams/durable-streams. Server documentation: README.md in durable-streams-cluster.
 """
 
 
 class GatewayApp:
-    """Streams over HTTP. Mountable: ``root_path`` is honoured."""
+    """The ASGI application that serves streams over HTTP. It honours ``root_path``, so it can be mounted."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class GatewayApp:
         self._metrics = metrics
         self._paths: dict[bytes, str] = {}
         self._buffered = 0
-        """Bytes of request bodies held while they arrive."""
+        """Total size of the request bodies that are being received or decoded."""
         self._public_url = None if public_url is None else public_url.encode()
         self.budget = budget
         auth = self.auth = HttpAuthenticator(authenticator, clock)
@@ -100,15 +100,15 @@ class GatewayApp:
             streams=streams, budget=budget, limits=limits, clock=clock, metrics=metrics, paths=self._paths, auth=auth
         )
         self.begin = self._fast_path.begin
-        """Implements ``FastPathHandler``."""
+        """The fast-path entry point; see ``FastPathHandler``."""
         self.live = LiveReads(streams, self.budget, limits, clock, rng, metrics)
         auth.on_change(self.live.reauthenticate)
-        routes = [extension(self) for extension in extensions]
-        self._apis = {prefix: api for each in routes for prefix, api in each.apis.items()}
-        self._views = {name: view for each in routes for name, view in each.views.items()}
+        all_routes = [extension(self) for extension in extensions]
+        self._apis = {prefix: api for routes in all_routes for prefix, api in routes.apis.items()}
+        self._views = {name: view for routes in all_routes for name, view in routes.views.items()}
 
     def drain(self) -> None:
-        """End every live read with a control event, new ones after their first answer."""
+        """End all open live reads, and end new ones after their first page. Drain the extension APIs too."""
         self.live.drain()
         for api in self._apis.values():
             api.drain()
@@ -187,7 +187,7 @@ class GatewayApp:
             return await api.serve(Request(method, raw, query, raw_headers, origin, scope, receive, send))
         if raw in (b"/", b"") and method in ("GET", "HEAD"):
             return _welcome(given.get(b"host", b"127.0.0.1:4437") + mount)
-        return responses.problem(404, "not_found", "nothing is here: streams are at /v1/stream/<path>")
+        return responses.problem(404, "not_found", "no such route; streams are at /v1/stream/<path>")
 
     def _learn(self, raw: bytes) -> str:
         path = paths.stream_path(raw[len(paths.PREFIX) :], self._limits.max_path_bytes)
@@ -236,10 +236,10 @@ class GatewayApp:
         return responses.of(await self._streams.create(command), location)
 
     async def _decoded(self, decode: Callable[..., T], body: bytes, *args: object) -> T:
-        """Decode here, or in a thread what is large: other requests go on between two slices of it."""
+        """Decode a small body inline and a large one in a thread, so that it does not block other requests."""
         if len(body) <= INLINE_DECODE_BYTES:
             return decode(*args)
-        # A thread is waited for, so bodies could gather before it: they count as long as they are held here.
+        # Bodies can queue up for a thread, so they count against the in-flight limit until they are decoded.
         self._hold(len(body))
         try:
             return await asyncio.to_thread(decode, *args)
@@ -247,13 +247,16 @@ class GatewayApp:
             self._buffered -= len(body)
 
     def _hold(self, size: int) -> None:
-        """Count ``size`` more bytes of bodies, or refuse them; the caller takes them off again."""
+        """Reserve ``size`` bytes of the in-flight limit, or raise Overloaded. The caller must release them."""
         if self._buffered and self._buffered + size > self._limits.max_inflight_bytes:
-            raise Overloaded("too many bytes of requests are arriving; nothing was stored")
+            raise Overloaded("too many request bytes in flight; nothing was stored")
         self._buffered += size
 
     async def _rejects_first(self, path: str, headers: Headers) -> Response | None:
-        """What an append is told before its body is looked at (PROTOCOL 5.2): missing, closed, another type."""
+        """Return the rejection that takes precedence over an invalid body, if any.
+
+        A missing stream, a closed stream and a content type mismatch are reported first (PROTOCOL 5.2).
+        """
         found = await self._streams.head(path)
         if not isinstance(found, Described):
             return responses.of_read(found)
@@ -273,7 +276,8 @@ class GatewayApp:
         declared = headers.get(b"content-length")
         if declared is not None:
             validation.fits(int(declared), self._limits)
-        # Most bodies came with their head. A time limit costs a tenth of an append: it is for those that are awaited.
+        # Most bodies arrive together with their head, and setting a timeout costs a tenth of an append's CPU time. So
+        # drive receive() by hand first, and set the timeout only if the body is not complete yet.
         coming = receive().__await__()
         waits_for = message = None
         try:
@@ -300,11 +304,11 @@ class GatewayApp:
                         break
                     message = await receive()
         except TimeoutError:
-            raise BadRequest("body", "did not arrive in time", "body_timeout") from None
+            raise BadRequest("body", "was not received within the timeout", "body_timeout") from None
         finally:
             self._buffered -= held
         if message["type"] != "http.request":
-            raise BadRequest("body", "ended before it was complete")
+            raise BadRequest("body", "is incomplete: the client disconnected")
         return b"".join(chunks)
 
     # -------------------------------------------------------------------------------------------------------- reads
@@ -362,12 +366,12 @@ class GatewayApp:
 
 @types.coroutine
 def _resumed(steps: Generator[Any, Any, Message], waits_for: Any) -> Generator[Any, Any, Message]:
-    """Go on with what was awaited by hand up to its first wait."""
+    """Resume an awaitable that the caller has driven by hand up to its first suspension."""
     try:
         while True:
             try:
                 sent = yield waits_for
-            except BaseException as error:  # a cancellation, for it to handle
+            except BaseException as error:  # Forward a cancellation to the awaitable.
                 waits_for = steps.throw(error)
             else:
                 waits_for = steps.send(sent)
@@ -376,7 +380,7 @@ def _resumed(steps: Generator[Any, Any, Message], waits_for: Any) -> Generator[A
 
 
 async def respond(send: Send, response: Response, *, head: bool = False) -> None:
-    """Send one whole response."""
+    """Send a complete response."""
     headers = responses.framed(response, head=head)
     await send({"type": "http.response.start", "status": response.status, "headers": headers})
     await send({"type": "http.response.body", "body": b"" if head else response.body})
@@ -397,7 +401,8 @@ def _preflight(headers: dict[bytes, bytes]) -> Response:
 
 
 def _not_allowed() -> Response:
-    return responses.problem(405, "method_not_allowed", "a stream takes " + METHODS.decode(), ((b"allow", METHODS),))
+    message = "method not allowed; streams support " + METHODS.decode()
+    return responses.problem(405, "method_not_allowed", message, ((b"allow", METHODS),))
 
 
 def _welcome(host: bytes) -> Response:
@@ -407,7 +412,7 @@ def _welcome(host: bytes) -> Response:
 
 
 async def lifespan(receive: Receive, send: Send) -> None:
-    """Agree to whatever a server says of its start and end (ASGI's lifespan)."""
+    """Acknowledge the startup and shutdown events of the ASGI lifespan protocol."""
     while True:
         message = await receive()
         await send({"type": message["type"] + ".complete"})

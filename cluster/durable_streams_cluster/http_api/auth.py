@@ -12,7 +12,7 @@ from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.requests import BEARER
 
 NAMES = "durable-streams.names"
-"""Scope key for the names in the client's certificate."""
+"""The ASGI scope key for the names in the client's certificate."""
 _PARAMETER = BEARER.encode()
 _SAFE = ("GET", "HEAD")
 
@@ -21,7 +21,7 @@ class HttpAuthenticator:
     """Resolves HTTP requests to principals and charges their rate limits."""
 
     def __init__(self, guard: Guard | None, clock: Clock) -> None:
-        """If ``guard`` is None, authentication is disabled and every request may do anything."""
+        """Create the authenticator. Passing None disables authentication and allows every request."""
         self._guard = guard
         self._clock = clock
 
@@ -60,7 +60,7 @@ def shown(scope: Mapping[str, Any], headers: Headers) -> Shown:
     if given is not None:
         scheme, _, token = given.partition(b" ")
         if scheme.lower() != b"bearer":
-            raise BadRequest("Authorization", "must be 'Bearer' and a token")
+            raise BadRequest("Authorization", "must be 'Bearer' followed by a token")
         return Shown(token.strip().decode("latin-1"), names)
     query: bytes = scope["query_string"]
     if _PARAMETER in query and scope["method"] in _SAFE:

@@ -11,23 +11,24 @@ MAX_JITTER_S = 3600
 
 NO_STORE = b"no-store"
 BY_USER = (b"vary", b"authorization, cookie")
-"""With what is ``private``: a browser has one cache for all who log in to a page, one after the other."""
+"""Sent with ``private`` responses, because successive users of one browser share its cache."""
 
 _CURSOR = re.compile(r"[0-9]{1,100}")
 
 
 def etag(page: Page) -> bytes:
-    """Varies with the stream, the start, the end, and what is said of it: a 304 never hides new data or the closure.
+    """Return the page's ETag, which covers the stream, the range, and the closed and up-to-date flags.
 
-    Counter-example for the start and the end alone: a page reached to the tail, and more than fits into it came since.
-    A cache that is told "not modified" goes on to say that there is nothing more.
+    A 304 must never hide new data or a close, so the range alone is not enough. For example, a page reaches the tail,
+    and then an append arrives that does not fit into it. The range is unchanged, but a cache that received a 304 would
+    keep reporting the page as up to date.
     """
     ends = ":c" if page.closed else ":u" if page.up_to_date else ""
     return f'"{page.stream}:{page.start}:{page.next}{ends}"'.encode()
 
 
 def matches(if_none_match: bytes | None, tag: bytes) -> bool:
-    """Weak comparison of If-None-Match (RFC 9110 section 13.1.2)."""
+    """Return whether If-None-Match matches the tag, using weak comparison (RFC 9110 section 13.1.2)."""
     if if_none_match is None:
         return False
     if if_none_match.strip() == b"*":
@@ -36,11 +37,11 @@ def matches(if_none_match: bytes | None, tag: bytes) -> bool:
 
 
 def cache_control(page: Page, wall_ms: int, *, shared: bool) -> bytes:
-    """How long a page may be kept, and (``shared``) whether by others than who asked.
+    """Return the Cache-Control value for a page. ``shared`` allows shared caches to store it.
 
-    Data never changes, so a page with data may be kept; an empty one says "nothing yet", which is soon wrong.
+    Data is immutable, so a page with data is cacheable. An empty page becomes stale with the next append.
 
-    A stream that ends bounds how long a shared cache may answer in its place; reads from a cache renew no TTL.
+    The stream's TTL or expiry time caps the cache lifetime, because reads served by a cache do not renew the TTL.
     """
     if not page.records:
         return b"no-cache"
@@ -53,23 +54,24 @@ def cache_control(page: Page, wall_ms: int, *, shared: bool) -> bytes:
     return scope + b", max-age=%d" % min(60, lives_s)
 
 
-def cursor(asked: str | None, wall_ms: int, jitter: float) -> str:
-    """The next cursor: the interval of ``wall_ms``, or beyond the one asked with (PROTOCOL 10.1).
+def cursor(request_cursor: str | None, wall_ms: int, jitter: float) -> str:
+    """Return the response cursor: the current time interval, or a value past the request's (PROTOCOL 10.1).
 
     Args:
-        asked: The ``cursor`` parameter as sent; what this server cannot have minted is ignored.
+        request_cursor: The ``cursor`` query parameter. A value that this server cannot have issued is ignored.
         wall_ms: Unix milliseconds.
-        jitter: Random, from 0 to below 1; spreads the clients that are ahead over up to an hour.
+        jitter: A random number in [0, 1). If the request's cursor is not older than the current interval, it is
+            advanced by this fraction of an hour, and by at least one interval.
     """
     current = _interval(wall_ms)
-    if asked is None or _CURSOR.fullmatch(asked) is None or int(asked) < current:
+    if request_cursor is None or _CURSOR.fullmatch(request_cursor) is None or int(request_cursor) < current:
         return str(current)
     seconds = 1 + int(jitter * MAX_JITTER_S)
-    return str(int(asked) + max(1, seconds * 1000 // CURSOR_INTERVAL_MS))
+    return str(int(request_cursor) + max(1, seconds * 1000 // CURSOR_INTERVAL_MS))
 
 
 def moved_on(cursor: str, wall_ms: int) -> str:
-    """The cursor of a connection that got ``cursor`` before: it keeps to the clock, and never goes back."""
+    """Advance the cursor of an open connection to the current interval. The cursor never decreases."""
     return str(max(int(cursor), _interval(wall_ms)))
 
 

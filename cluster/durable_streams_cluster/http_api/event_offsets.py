@@ -1,8 +1,9 @@
-"""Events of Durable State tell where they are: ``headers.offset``, as readers over HTTP get them. Pure.
+"""Injection of ``headers.offset`` into Durable State events for HTTP readers. Pure.
 
-The reference server does so, and its state library counts on it; the protocol says nothing of it. Of a change it is the
-offset behind the append that stored it, whatever was written there; a control message keeps what it says, for that has
-a meaning of its own. All but the headers of such a message stays as it was sent, byte by byte.
+The protocol does not specify this, but the reference server does it and the official state library relies on it. A
+change event gets the end offset of the append that stored it, which replaces any offset that the writer set. A control
+event keeps an offset that it already has, because that value has its own meaning. Everything outside the event's
+headers is preserved byte for byte.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,12 +16,12 @@ from durable_streams_cluster.streams.json_mode import AT_A_TIME, SLICE_BYTES, me
 from durable_streams_cluster.streams.offsets import Offset
 
 TRIES = 4
-"""What a message has as its headers may stand elsewhere in it, too: so often it is looked which it is."""
+"""The bytes of an event's headers can also occur elsewhere in the event. At most this many occurrences are tried."""
 _SIGN = b'"headers"'
 
 
 class _Message(msgspec.Struct, gc=False):
-    """Of an object what matters here; the rest is passed over, which takes next to no time."""
+    """The only field of a message that is decoded. Skipping the other fields is almost free."""
 
     headers: msgspec.Raw = msgspec.Raw()
 
@@ -38,12 +39,12 @@ _encode = msgspec.json.Encoder().encode
 
 
 def is_due(page: Page) -> bool:
-    """Whether ``mark`` may have something to do."""
+    """Return whether the page may still need offset injection."""
     return bool(page.eras) and "content" not in page.encoded
 
 
 def mark(page: Page) -> Iterator[None]:
-    """Make the content of a page of such events, once for all its readers; in steps (``forms``)."""
+    """Inject offsets and cache the content on the page for all its readers. Yield between slices (see ``pages``)."""
     if not is_due(page) or not any(_SIGN in record.body for record in page.records):
         return
     parts: list[bytes] = []
@@ -66,12 +67,12 @@ def mark(page: Page) -> Iterator[None]:
 
 
 def _offset(eras: Sequence[Offset], position: int) -> Offset:
-    """Where an append ends."""
+    """Return the offset of the append that ends at ``position``."""
     return next(Offset(era.generation, position) for era in reversed(eras) if era.position < position)
 
 
 def marked(message: bytes, offset: bytes) -> bytes:
-    """A message, with the offset (JSON) in its headers if it is an event."""
+    """Return the message with the JSON-encoded ``offset`` in its headers, or unchanged if it is not an event."""
     try:
         text = bytes(_message(message).headers)
         headers = _headers(text)
@@ -80,7 +81,7 @@ def marked(message: bytes, offset: bytes) -> bytes:
             told = _encode(_fields(text) | {"offset": msgspec.Raw(offset)}) if is_told else _with(text, offset)
             return _exchanged(message, text, told)
     except (msgspec.DecodeError, RecursionError):
-        pass  # No object, or its headers are none; or it is of a kind that this decoder does not take.
+        pass  # The message or its headers are not an object, or this decoder does not support the message.
     return message
 
 
@@ -89,8 +90,8 @@ def _with(headers: bytes, offset: bytes) -> bytes:
 
 
 def _exchanged(message: bytes, headers: bytes, told: bytes) -> bytes:
-    """The message with other headers, and otherwise byte by byte as it is."""
-    # They come last, as libraries write them. Nothing else that ends a message looks so: it has a brace more.
+    """Return the message with its headers replaced and all other bytes unchanged."""
+    # Libraries write the headers last. Nested headers cannot match here, because one more brace would follow them.
     if message.endswith(b'"headers":%b}' % headers):
         return b"%b%b}" % (message[: -1 - len(headers)], told)
     at = message.find(headers)

@@ -1,4 +1,4 @@
-"""What other APIs of this server are handed, and what they may ask of the gateway that they are behind."""
+"""The interfaces between the HTTP application and the extensions that add routes to it."""
 
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from dataclasses import dataclass, field
@@ -17,71 +17,89 @@ Send = Callable[[Message], Awaitable[None]]
 
 
 class Request(NamedTuple):
-    """One request below the prefix of an API."""
+    """A request under the path prefix of an extension API."""
 
     method: str
     path: bytes
-    """As it was sent, without what this application is mounted at."""
+    """The raw, percent-encoded path, without the application's mount point."""
     query: bytes
     headers: RawHeaders
-    """Names in lower case."""
+    """Headers with lower-case names."""
     origin: bytes
-    """What URLs of this server begin with for this client: scheme, host and mount point."""
+    """The base URL of this server for this client: scheme, host and mount point."""
     scope: Mapping[str, Any]
     receive: Receive
     send: Send
 
 
-class BrokenOff(Exception):  # nothing is wrong here
-    """The rest of an answer that has begun will never come: its connection ends, which tells the client."""
+class BrokenOff(Exception):
+    """Raised when a response has started but cannot be completed. The server closes the connection to signal it."""
 
 
 class Api(Protocol):
-    """Another API of this server. CORS preflights are answered before it."""
+    """An HTTP API that an extension serves under a path prefix. The application handles its CORS preflights."""
 
     async def serve(self, request: Request) -> Response | None:
-        """Answer; None: that was done by ``request.send``. May raise BadRequest, ClusterError, BrokenOff."""
+        """Return the response, or None if it was already sent through ``request.send``.
+
+        Raises:
+            BadRequest, ClusterError: The application converts these to error responses.
+            ResponseAborted: The response has started and cannot be completed.
+        """
         ...
 
     def drain(self) -> None:
-        """Take nothing new that goes on."""
+        """Stop accepting new long-running requests."""
         ...
 
 
 class Gateway(Protocol):
-    """What an API may ask for."""
+    """The services that the HTTP application provides to its extensions."""
 
     budget: ResponseBudget
     auth: HttpAuthenticator
 
     async def who(self, scope: Mapping[str, Any], headers: Headers) -> Principal:
-        """Who asks; one more request of theirs. Raises BadRequest, Unauthenticated, Overloaded."""
+        """Authenticate a request and charge it to the principal's rate limit.
+
+        Raises:
+            BadRequest: The credentials are malformed.
+            Unauthenticated: The credentials are invalid.
+            Overloaded: The principal's rate limit is exceeded.
+        """
         ...
 
     async def body(self, headers: Headers, receive: Receive, who: Principal | None = None) -> bytes:
-        """The whole body of a request, within its bounds, and within those of ``who`` adds it to a stream.
+        """Read the whole request body. If a principal is given, charge the body to its append rate limit.
 
-        Raises BadRequest, Overloaded.
+        Raises:
+            BadRequest: The body is too large, is incomplete or timed out.
+            Overloaded: Too many request bytes are in flight, or the rate limit is exceeded.
         """
         ...
 
     async def read(
         self, path: str, request: ReadRequest, scope: Mapping[str, Any], receive: Receive, send: Send
     ) -> Response | None:
-        """Read a stream as the protocol says, live or not."""
+        """Serve an authorized catch-up or live read. Return None if the response was sent or the client is gone."""
         ...
 
     @property
     def asks_who(self) -> bool:
-        """Whether it is known who may do what."""
+        """Whether authentication is enabled."""
         ...
 
     async def check_proxy(self, token: str | None) -> str | None:
-        """Whose streams are that it leads to. Raises Unauthenticated, Forbidden: it may have no other server asked."""
+        """Authorize a token for proxying, and return the owner of the streams that it creates.
+
+        Raises:
+            Unauthenticated: The token is invalid.
+            Forbidden: The token does not allow proxying.
+        """
         ...
 
     async def head(self, path: str) -> Response:
-        """What is known of a stream."""
+        """Return the response to a HEAD request for a stream."""
         ...
 
 

@@ -1,8 +1,8 @@
-"""SSE readers who stand at the same end of one stream: what comes is read and made an event once, written to each.
+"""Fan-out to the SSE readers at a stream's tail: new data is read and encoded once, then written to every reader.
 
-A reader by itself costs a wake, a step of its task, a read and an event each time: of a thousand readers of one stream
-that is most of what they cost. While they wait they are members of a ``_Tail``; who cannot be served that way, for
-whatever reason, is woken, and goes on alone from where it stands.
+On its own, each reader needs a wakeup, a task step, a read and an encoded event per append. With a thousand readers of
+one stream, that is most of their cost. Waiting readers therefore join a ``_Tail``. A reader that the group cannot
+serve, for any reason, is woken and continues independently from its own position.
 """
 
 import asyncio
@@ -19,15 +19,17 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.http_api import caching, sse
 
 SLICE = 100
-"""Readers that are written to before the loop gets its turn: a millisecond or two."""
+"""The number of readers written to before yielding to the event loop. A slice takes one or two milliseconds."""
 SLICE_BYTES = 1 << 20
-"""Or so many bytes."""
-MADE_BYTES = 256 * 1024
-"""Of events that differ in nothing but their cursors, kept while all are written to: clients choose their cursors."""
+"""A slice also ends after this many bytes."""
+EVENT_CACHE_BYTES = 256 * 1024
+"""Size limit of the per-broadcast cache of events, which differ only in their cursors. Clients control the cursors."""
 
 Push = Callable[[bytes, bytes], bool]
-"""Write a piece of a body now, given by itself and framed as a chunk of HTTP/1.1. False: nothing was written, because
-the client has not taken what was sent before, or left."""
+"""Writes part of a response body immediately. Takes the raw bytes and the same bytes framed as an HTTP/1.1 chunk.
+
+Returns False without writing if the client has disconnected or has not read the previous data.
+"""
 
 _EXTENSION = "durable-streams.push"
 
@@ -35,81 +37,90 @@ log = logging.getLogger(__name__)
 
 
 def offering(push: Push) -> dict[str, dict[object, object]]:
-    """The extensions of an ASGI scope, by which a server of ours offers a ``Push``."""
+    """Return the ASGI scope extensions through which ``http_server`` provides a ``Push``."""
     return {_EXTENSION: {"push": push}}
 
 
 def offered(scope: Mapping[str, Any]) -> Push | None:
-    """The ``Push`` that came with a request, if its server has one."""
+    """Return the request's ``Push``, or None if the server does not provide one."""
     push: Push | None = scope.get("extensions", {}).get(_EXTENSION, {}).get("push")
     return push
 
 
 class Stand:
-    """Where a reader stands that was told everything there is."""
+    """The position of a reader that has caught up with the tail."""
 
     __slots__ = ("cursor", "page", "push", "sent_ms", "watch")
 
     def __init__(self, watch: Watch, push: Push | None, page: Page, cursor: str, sent_ms: int) -> None:
-        """``watch`` is entered, since before ``page`` was read."""
+        """Record the position. ``watch`` must have been entered before ``page`` was read."""
         self.watch = watch
         self.push = push
         self.page = page
-        """What it was told last."""
+        """The last page sent to the reader."""
         self.cursor = cursor
         self.sent_ms = sent_ms
-        """When (steady)."""
+        """Monotonic time of the last write to the reader."""
 
 
 class Fanout:
-    """Of one gateway."""
+    """The groups of tailing SSE readers of one application."""
 
     def __init__(self, streams: Readable, budget: ResponseBudget, clock: Clock) -> None:
         self.streams = streams
         self.budget = budget
         self.clock = clock
         self.tails: dict[tuple[str, str], _Tail] = {}
-        """By path and stream."""
+        """Keyed by path and stream ID."""
 
-    async def wait(self, path: str, stand: Stand, until_ms: int, ends_ms: int, quiet_ms: int) -> bool:
-        """As ``Watch.wait``; meanwhile the reader may be told more: ``stand`` is where it stands at the end.
+    async def wait(self, path: str, position: Stand, until_ms: int, deadline_ms: int, idle_ms: int) -> bool:
+        """Wait like ``Watch.wait``, while new data may be pushed to the reader.
 
-        It waits until ``until_ms`` (steady), or, once it is told something, until it was told nothing for ``quiet_ms``;
-        and no longer than until ``ends_ms``.
+        Args:
+            path: The stream's path.
+            position: The reader's position. Updated in place after each push.
+            until_ms: Monotonic time at which the wait ends if nothing is pushed.
+            deadline_ms: Monotonic time at which the wait ends regardless of pushes.
+            idle_ms: Each push extends the wait to this long after the push.
+
+        Returns:
+            True if the reader was woken, False on timeout.
         """
-        watch, page = stand.watch, stand.page
+        watch, page = position.watch, position.page
         timeout_s = max(0, until_ms - self.clock.steady_ms()) / 1000
-        if stand.push is None or watch.moved:
+        if position.push is None or watch.moved:
             return await watch.wait(timeout_s)
         tail = self.tails.get((path, page.stream))
         if tail is not None and page.next.position < tail.at.position:
-            tail.disband()  # Whoever made it stands behind the end of the stream, and waits for what may never come.
+            tail.disband()  # The group was created at an offset past the tail, which may never be reached.
             tail = None
         if tail is None:
             tail = _Tail(self, path, page)
         elif tail.at != page.next:
-            return await watch.wait(timeout_s)  # It is ahead of the others, for a moment.
-        tail.members[stand] = None
-        # The tail has been watching since before: no move falls between. And at the end the other way round.
+            return await watch.wait(timeout_s)  # This reader is briefly ahead of the group.
+        tail.members[position] = None
+        # The group's watch is already active, so no notification is lost when the reader's watch is suspended. On the
+        # way out, the reader's watch is resumed before it leaves the group.
         watch.__exit__(None, None, None)
         try:
-            # A reader of a busy stream stays: each that left would read for itself, and ten thousand do so at once.
+            # Readers of a busy stream stay in the group. Otherwise each would issue its own read, possibly ten thousand
+            # at once.
             while not await watch.wait(timeout_s):
-                before_ms, until_ms = until_ms, min(ends_ms, stand.sent_ms + quiet_ms)
-                if until_ms <= before_ms:  # It was told nothing since, or its time is over.
+                before_ms, until_ms = until_ms, min(deadline_ms, position.sent_ms + idle_ms)
+                if until_ms <= before_ms:  # Nothing was pushed during the wait, or the deadline has passed.
                     return False
                 timeout_s = max(0, until_ms - self.clock.steady_ms()) / 1000
             return True
         finally:
             watch.__enter__()
-            tail.leave(stand)
+            tail.leave(position)
 
 
 class _Tail:
-    """The readers at the end of one stream."""
+    """The readers that wait at the tail of one stream."""
 
     def __init__(self, fanout: Fanout, path: str, page: Page) -> None:
-        """Whoever makes it has seen no move since ``page`` was read."""
+        """Create the group. The caller's watch must not have fired since ``page`` was read."""
         self.at = page.next
         self.members: dict[Stand, None] = {}
         self._fanout = fanout
@@ -117,15 +128,15 @@ class _Tail:
         self._stream = page.stream
         self._moving: asyncio.Task[None] | None = None
         self._again = False
-        """It moved once more."""
+        """Whether the stream has changed since the last read began."""
         self._watch = fanout.streams.watch(path)
         self._watch.call(self._move)
         self._watch.__enter__()
         fanout.tails[path, page.stream] = self
 
-    def leave(self, stand: Stand) -> None:
-        """One reader goes on alone."""
-        self.members.pop(stand, None)
+    def leave(self, position: Stand) -> None:
+        """Remove a reader, and close the group if it was the last one."""
+        self.members.pop(position, None)
         if not self.members:
             self._end()
 
@@ -146,13 +157,13 @@ class _Tail:
             else:
                 return
         except Exception:
-            log.exception("readers of %s could not be told together", self._path)
+            log.exception("SSE fan-out failed", extra={"fields": {"path": self._path}})
         finally:
             self._moving = None
         self.disband()
 
     async def _following(self) -> Page | None:
-        """What came; None: it is not for all at once, or has to be told in another way."""
+        """Read the next page. Return None if it cannot be broadcast and each reader must handle it on its own."""
         fanout = self._fanout
         try:
             page = await fanout.streams.read(self._path, self.at, fanout.budget.page_bytes(), fresh=False)
@@ -166,28 +177,28 @@ class _Tail:
     async def _tell(self, page: Page) -> None:
         fanout = self._fanout
         wall_ms, now_ms = fanout.clock.wall_ms(), fanout.clock.steady_ms()
-        made: dict[str, tuple[str, bytes, bytes]] = {}  # By the cursor that a reader had.
+        made: dict[str, tuple[str, bytes, bytes]] = {}  # Keyed by the reader's previous cursor.
         rest = replace(page, records=[], encoded={})
-        members, self.at = self.members, page.next  # Who comes from now on has it.
+        members, self.at = self.members, page.next  # Readers that join from now on already have this page.
         page_size = page.size
         count = size = 0
-        for stand in list(members):
-            if stand not in members:
+        for position in list(members):
+            if position not in members:
                 continue
-            event = made.get(stand.cursor)
+            event = made.get(position.cursor)
             if event is None:
-                cursor = caching.moved_on(stand.cursor, wall_ms)
+                cursor = caching.moved_on(position.cursor, wall_ms)
                 body = sse.event(page, cursor)
-                if len(made) * len(body) > MADE_BYTES:
+                if len(made) * len(body) > EVENT_CACHE_BYTES:
                     made.clear()
-                event = made[stand.cursor] = cursor, body, b"%x\r\n%b\r\n" % (len(body), body)
+                event = made[position.cursor] = cursor, body, b"%x\r\n%b\r\n" % (len(body), body)
             cursor, body, chunk = event
-            assert stand.push is not None
-            if fanout.budget.has_room(page_size) and stand.push(body, chunk):
-                stand.page, stand.cursor, stand.sent_ms = rest, cursor, now_ms
+            assert position.push is not None
+            if fanout.budget.has_room(page_size) and position.push(body, chunk):
+                position.page, position.cursor, position.sent_ms = rest, cursor, now_ms
             else:
-                del members[stand]
-                _go_alone(stand)
+                del members[position]
+                _go_alone(position)
             count, size = count + 1, size + len(body)
             if count >= SLICE or size >= SLICE_BYTES:
                 count = size = 0
@@ -196,11 +207,11 @@ class _Tail:
             self._end()
 
     def disband(self) -> None:
-        """Let each go on alone."""
+        """Wake all readers so that they continue independently, and close the group."""
         members = list(self.members)
-        self.members.clear()  # The same one: somebody may be telling them now, and must not go on.
-        for stand in members:
-            _go_alone(stand)
+        self.members.clear()  # Clear in place: a broadcast may be in progress and must skip these readers.
+        for position in members:
+            _go_alone(position)
         self._end()
 
     def _end(self) -> None:
@@ -210,7 +221,7 @@ class _Tail:
             self._watch.__exit__(None, None, None)
 
 
-def _go_alone(stand: Stand) -> None:
-    """Watch for it again, before nobody does; and wake it."""
-    stand.watch.__enter__()
-    stand.watch.wake()
+def _go_alone(position: Stand) -> None:
+    """Resume the reader's own watch before the group's watch ends, and wake the reader."""
+    position.watch.__enter__()
+    position.watch.wake()

@@ -65,7 +65,7 @@ class FastPathHandler(Protocol):
     """An application with a fast path."""
 
     def begin(self, request: FastRequest) -> bool:
-        """Take the request and respond now or later, or return False without side effects to use ASGI."""
+        """Accept the request and respond now or later, or return False without side effects to fall back to ASGI."""
         ...
 
 
@@ -83,7 +83,7 @@ class FastPath:
         paths: Mapping[bytes, str],
         auth: HttpAuthenticator,
     ) -> None:
-        """``paths`` is the application's cache of decoded stream paths. Other paths take the ASGI route."""
+        """Create the fast path. It serves only the stream paths in ``paths``, the application's decoded-path cache."""
         self._streams = streams
         self._budget = budget
         self._limits = limits

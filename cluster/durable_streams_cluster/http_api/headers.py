@@ -1,4 +1,4 @@
-"""Header names, and the strict parsers of their values (PROTOCOL 4.2, 5.1, 5.2)."""
+"""Header names and strict parsers for their values (PROTOCOL 4.2, 5.1, 5.2)."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -31,7 +31,7 @@ ONCE = frozenset(
         b"producer-seq",
     }
 )
-"""Sent twice, these would have two meanings."""
+"""Headers that would be ambiguous if they were repeated."""
 
 EXPOSED = (
     b"Stream-Next-Offset, Stream-Cursor, Stream-Up-To-Date, Stream-Closed, Stream-SSE-Data-Encoding, Stream-TTL, "
@@ -51,20 +51,20 @@ COMMON: tuple[tuple[bytes, bytes], ...] = (
     (b"x-content-type-options", b"nosniff"),
     (b"cross-origin-resource-policy", b"cross-origin"),
 )
-"""On every response: CORS, and PROTOCOL 12.7."""
+"""The CORS and security headers of every response (PROTOCOL 12.7)."""
 
 ENCODED = "encoded"
-"""Code of a body that is compressed."""
+"""The error code for a compressed request body."""
 
 _INTEGER = re.compile(rb"0|[1-9][0-9]{0,15}")
 _RFC3339 = re.compile(r"(\d{4}-\d{2}-\d{2})[Tt](\d{2}:\d{2}:\d{2})(\.\d{1,9})?([Zz]|[+-]\d{2}:\d{2})", re.ASCII)
 
 
 def index(raw: RawHeaders) -> Headers:
-    """Headers by lower-case name.
+    """Return the headers as a mapping by lower-case name.
 
     Raises:
-        BadRequest: a header that may come once came twice.
+        BadRequest: A header in ``ONCE`` is repeated.
     """
     headers = dict(raw)
     if len(headers) != len(raw):
@@ -77,26 +77,26 @@ def index(raw: RawHeaders) -> Headers:
 
 
 def is_closed(headers: Headers) -> bool:
-    """Whether Stream-Closed is present: exactly ``true`` in any case; other values count as absent (PROTOCOL 4.1)."""
+    """Return whether Stream-Closed is ``true``, ignoring case. Any other value counts as absent (PROTOCOL 4.1)."""
     value = headers.get(b"stream-closed")
     return value is not None and value.strip().lower() == b"true"
 
 
 def content_type(headers: Headers, limits: Limits) -> str | None:
-    """The Content-Type as sent, or None.
+    """Return Content-Type as it was sent, or None if it is absent.
 
     Raises:
-        BadRequest: not ``type/subtype`` with optional parameters, or too long.
+        BadRequest: The value is too long, or is not ``type/subtype`` with optional parameters.
     """
     value = headers.get(b"content-type", b"").strip()
     return validation.content_type(value.decode("latin-1"), "Content-Type", limits) if value else None
 
 
 def integer(headers: Headers, name: bytes, field: str, maximum: int = MAX_SAFE_INTEGER) -> int | None:
-    """A non-negative decimal integer without sign or leading zeros, or None.
+    """Parse a header as a non-negative decimal integer. Return None if it is absent.
 
     Raises:
-        BadRequest: anything else, or above ``maximum``.
+        BadRequest: The value is not an integer, has a sign or leading zeros, or exceeds ``maximum``.
     """
     value = headers.get(name)
     if value is None:
@@ -107,15 +107,15 @@ def integer(headers: Headers, name: bytes, field: str, maximum: int = MAX_SAFE_I
 
 
 def ttl(headers: Headers) -> int | None:
-    """Stream-TTL in seconds, or None."""
+    """Return Stream-TTL in seconds, or None if it is absent."""
     return integer(headers, b"stream-ttl", "Stream-TTL", MAX_TTL_S)
 
 
 def expires_at(headers: Headers) -> int | None:
-    """Stream-Expires-At as Unix milliseconds, or None.
+    """Return Stream-Expires-At in Unix milliseconds, or None if it is absent.
 
     Raises:
-        BadRequest: not an RFC 3339 timestamp.
+        BadRequest: The value is not an RFC 3339 timestamp.
     """
     value = headers.get(b"stream-expires-at")
     if value is None:
@@ -128,45 +128,46 @@ def expires_at(headers: Headers) -> int | None:
         moment = datetime.fromisoformat(f"{day}T{clock}{'+00:00' if zone in 'Zz' else zone}")
         seconds = int(moment.timestamp())
     except (ValueError, OverflowError):
-        raise BadRequest("Stream-Expires-At", "is not a date and time that exists") from None
+        raise BadRequest("Stream-Expires-At", "is not a valid date and time") from None
     milliseconds = int(((fraction or ".0")[1:] + "00")[:3])
     return validation.expires_at(seconds * 1000 + milliseconds, "Stream-Expires-At")
 
 
 def format_time(unix_ms: int) -> str:
-    """RFC 3339 in UTC, with milliseconds when there are any."""
+    """Format a time as RFC 3339 in UTC. Milliseconds are included only if they are not zero."""
     moment = datetime.fromtimestamp(unix_ms // 1000, UTC)
     milliseconds = f".{unix_ms % 1000:03d}" if unix_ms % 1000 else ""
     return f"{moment:%Y-%m-%dT%H:%M:%S}{milliseconds}Z"
 
 
 def stream_seq(headers: Headers, limits: Limits) -> bytes | None:
-    """Stream-Seq, opaque bytes compared byte by byte (PROTOCOL 5.2), or None."""
+    """Return Stream-Seq, an opaque value that is compared bytewise (PROTOCOL 5.2), or None if it is absent."""
     value = headers.get(b"stream-seq")
     return validation.stream_seq(value, "Stream-Seq", limits) if value is not None else None
 
 
 def if_match(headers: Headers) -> Offset | None:
-    """The offset that an append expects the tail to be at, with or without quotes; None for none, and for ``*``.
+    """Return the tail offset that If-Match expects, or None if it is absent or ``*``. Quotes are optional.
 
     Raises:
-        BadRequest: anything but one offset.
+        BadRequest: The value is not a single offset.
     """
     value = headers.get(b"if-match")
     if value is None or value == b"*":
-        return None  # "*" is any stream that is there (RFC 9110 13.1.1), and an append needs one anyway
+        return None  # "*" only requires that the stream exists (RFC 9110 13.1.1), as every append does.
     if len(value) > 1 and value[:1] == value[-1:] == b'"':
         value = value[1:-1]
-    return validation.offset(value.decode("latin-1"), "If-Match", "must be an offset, as Stream-Next-Offset gave it")
+    return validation.offset(value.decode("latin-1"), "If-Match", "must be an offset from Stream-Next-Offset")
 
 
 def refuse_if_match(headers: Headers, method: str) -> None:
-    """Refuse the condition where nothing looks at it: who relies on it would delete what another has just written.
+    """Reject If-Match on a method that does not evaluate it.
 
-    ``*`` says no more than a DELETE does by itself, and a PUT with it would have to create nothing (RFC 9110 13.1.1).
+    Silently ignoring it would let a client that relies on it delete data that another client has just written. ``*`` is
+    allowed on DELETE, where it changes nothing. On PUT it would have to prevent the creation (RFC 9110 13.1.1).
 
     Raises:
-        BadRequest: it is there.
+        BadRequest: The header is present.
     """
     value = headers.get(b"if-match")
     if value is not None and not (value == b"*" and method == "DELETE"):
@@ -174,20 +175,20 @@ def refuse_if_match(headers: Headers, method: str) -> None:
 
 
 def refuse_encoded(headers: Headers) -> None:
-    """Refuse a body that is compressed: it would be stored so, and nobody who reads it would be told (RFC 9110 8.4).
+    """Reject a compressed body: it would be stored compressed, and readers could not know that (RFC 9110 8.4).
 
     Raises:
-        BadRequest: it is.
+        BadRequest: Content-Encoding is set to anything other than ``identity``.
     """
     if headers.get(b"content-encoding", b"").strip().lower() not in (b"", b"identity"):
-        raise BadRequest("Content-Encoding", "is not supported here: send the body as it is", ENCODED)
+        raise BadRequest("Content-Encoding", "is not supported; send the body uncompressed", ENCODED)
 
 
 def producer(headers: Headers, limits: Limits) -> Producer | None:
-    """The three producer headers, all or none (PROTOCOL 5.2.1).
+    """Parse the three producer headers. Return None if all are absent (PROTOCOL 5.2.1).
 
     Raises:
-        BadRequest: some are missing, the id is empty, or a number is not one.
+        BadRequest: Only some are present, the ID is invalid, or the epoch or sequence number is not an integer.
     """
     identity = headers.get(b"producer-id")
     epoch = integer(headers, b"producer-epoch", "Producer-Epoch")
@@ -196,17 +197,15 @@ def producer(headers: Headers, limits: Limits) -> Producer | None:
         return None
     if identity is None or epoch is None or seq is None:
         missing = "Producer-Id" if identity is None else "Producer-Epoch" if epoch is None else "Producer-Seq"
-        raise BadRequest(
-            missing, "is missing: Producer-Id, Producer-Epoch and Producer-Seq come together or not at all"
-        )
+        raise BadRequest(missing, "is missing; Producer-Id, Producer-Epoch and Producer-Seq must be sent together")
     return Producer(validation.producer_id(identity, "Producer-Id", limits), epoch, seq)
 
 
 def fork_offset(headers: Headers) -> Offset | None:
-    """Stream-Fork-Offset, or None for the source's tail.
+    """Return Stream-Fork-Offset, or None to fork at the source's tail.
 
     Raises:
-        BadRequest: not an offset.
+        BadRequest: The value is not an offset.
     """
     value = headers.get(b"stream-fork-offset")
     if value is None:
@@ -215,6 +214,4 @@ def fork_offset(headers: Headers) -> Offset | None:
         return offsets.START
     if value == b"now":
         return None
-    return validation.offset(
-        value.decode("latin-1"), "Stream-Fork-Offset", "must be an offset that the source gave out"
-    )
+    return validation.offset(value.decode("latin-1"), "Stream-Fork-Offset", "must be an offset of the source stream")

@@ -178,7 +178,7 @@ class LiveReads:
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page)})
             cursor = self.cursor(request.cursor)
             told = False
-            """Whether the client was told that it is up to date at ``page.next``."""
+            """Whether the last control event reported ``upToDate`` at ``page.next``."""
             sent_ms = self._clock.steady_ms()
             while True:
                 now_ms = self._clock.steady_ms()

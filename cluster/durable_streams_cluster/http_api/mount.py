@@ -28,8 +28,8 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Scope, Receive, Send], Awaitable[None]]
 
-NOT_STARTED = "the node of this program is not running; nothing was stored"
-CUT_OFF = "this node ended, or failed, before the outcome was known; it may or may not be stored"
+NOT_STARTED = "the embedded node is not running; nothing was stored"
+CUT_OFF = "the node stopped or failed before the outcome was known; the write may or may not have been committed"
 
 
 class _Target(NamedTuple):
@@ -46,7 +46,7 @@ class MountedApp:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._target: _Target | ClusterError = Unavailable(NOT_STARTED)
-        """Where new requests go, or the error that they receive."""
+        """The node that serves new requests, or the error with which they are rejected."""
         self._in_flight: dict[asyncio.Task[None], _Exchange] = {}
         self._request_ended = asyncio.Event()
 
@@ -98,7 +98,7 @@ class MountedApp:
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         target = self._target
         if isinstance(target, _Target) and asyncio.get_running_loop() is not target.loop:
-            target = Unavailable("the node of this program runs in another event loop; nothing was stored")
+            target = Unavailable("the embedded node runs in another event loop; nothing was stored")
         if isinstance(target, ClusterError):
             await respond(send, responses.refused(target), head=scope["method"] == "HEAD")
             return
@@ -118,7 +118,8 @@ class MountedApp:
             self._request_ended.set()
 
     async def _run(self, app: App, scope: Scope, receive: Receive, exchange: "_Exchange") -> None:
-        with contextlib.suppress(_TooSlow, BrokenOff):  # Its answer has no end, so the server closes the connection.
+        # The response is incomplete, so the host's server closes the connection.
+        with contextlib.suppress(_TooSlow, BrokenOff):
             await app(scope, receive, exchange.send)
 
 
@@ -144,7 +145,7 @@ class MountedFrontend:
 
 
 class _TooSlow(Exception):
-    """The client has taken nothing for too long."""
+    """Raised when the client has not read the response within the write timeout."""
 
 
 class _Exchange:
@@ -177,9 +178,9 @@ class _Exchange:
 
 
 def _with_raw_path(scope: Scope) -> Scope:
-    """The scope with a ``raw_path`` that says what ``path`` says.
+    """Return the scope with a ``raw_path`` that is consistent with ``path``.
 
-    Servers may leave it out, and what stands before this application may have cut or changed ``path`` alone.
+    Servers may omit ``raw_path``, and middleware may rewrite ``path`` without updating it.
     """
     path: str = scope["path"]
     raw: bytes | None = scope.get("raw_path")
@@ -189,9 +190,9 @@ def _with_raw_path(scope: Scope) -> Scope:
 
 
 def _cut_off(scope: Scope, limits: Limits) -> Response:
-    """What is told to one whose request was ended: of a write, that nobody knows."""
+    """Return the response to a cancelled request: unavailable for a read, unknown outcome for a write."""
     if scope["method"] in ("GET", "HEAD", "OPTIONS"):
-        return responses.refused(Unavailable("this node ended, or failed, before it had an answer"))
+        return responses.refused(Unavailable("the node stopped or failed before it could respond"))
     try:
         producer = h.producer(h.index(scope["headers"]), limits)
     except BadRequest:

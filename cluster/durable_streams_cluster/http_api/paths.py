@@ -1,8 +1,9 @@
-"""Which stream a URL names. The path is decoded once; what could name two things, or climb, is refused.
+"""Mapping of URLs to stream paths. A path is decoded once; ambiguous paths and path traversal are rejected.
 
-``%2F`` is a slash: ``a%2Fb`` and ``a/b`` are the same stream (clients encode ids with ``encodeURIComponent``).
-Refused: empty segments, ``.`` and ``..`` however written, control characters, bytes that are not UTF-8, broken
-percent-encoding, too long. ``__ds`` as the first segment is reserved for control APIs (PROTOCOL 6).
+``%2F`` is a slash, so ``a%2Fb`` and ``a/b`` are the same stream (clients encode IDs with ``encodeURIComponent``). A
+path is rejected if it is too long or contains an empty segment, a ``.`` or ``..`` segment in any encoding, a control
+character, invalid UTF-8 or invalid percent-encoding. The first segment ``__ds`` is reserved for control APIs (PROTOCOL
+6).
 """
 
 import re
@@ -14,18 +15,18 @@ from durable_streams_cluster.api.validation import BadRequest
 
 PREFIX = b"/v1/stream/"
 ALL = (PREFIX, PREFIX[:-1])
-"""Names no stream, but all of them."""
+"""The URL paths of the stream listing."""
 CONTROL = b"/v1/stream/__ds/"
-"""Of subscriptions; below it are no streams of clients (PROTOCOL 6)."""
+"""The prefix of the subscription API. Clients cannot create streams under it (PROTOCOL 6)."""
 
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
 def stream_path(encoded: bytes, max_bytes: int, field: str = "path") -> str:
-    """The stream's path, from what follows ``/v1/stream/`` in the URL.
+    """Decode and validate the part of a URL path after ``/v1/stream/``.
 
     Raises:
-        BadRequest: it breaks a rule above; ``field`` is named in the error.
+        BadRequest: The path is invalid (see the module docstring). The error names ``field``.
     """
     if _BROKEN_ESCAPE.search(encoded):
         raise BadRequest(field, "has a '%' that is not followed by two hexadecimal digits")
@@ -40,15 +41,15 @@ def stream_path(encoded: bytes, max_bytes: int, field: str = "path") -> str:
 
 
 def source_path(value: bytes, roots: Iterable[bytes], max_bytes: int) -> str:
-    """The stream named by Stream-Forked-From: the path component of a stream URL of this server (PROTOCOL 4.2).
+    """Return the stream path in Stream-Forked-From, which holds the URL path of a local stream (PROTOCOL 4.2).
 
     Args:
-        value: The header.
-        roots: Where this application is mounted, as its clients may see it; as of :func:`divide`.
-        max_bytes: Of the path.
+        value: The header value.
+        roots: The mount points under which clients may see this application; see :func:`split_mount`.
+        max_bytes: The maximum length of the decoded stream path.
 
     Raises:
-        BadRequest: it does not name a stream.
+        BadRequest: The value is not the URL path of a stream.
     """
     field = "Stream-Forked-From"
     for _, rest in (divide(value, root, (PREFIX,)) for root in roots):
@@ -58,15 +59,15 @@ def source_path(value: bytes, roots: Iterable[bytes], max_bytes: int) -> str:
 
 
 def divide(raw: bytes, root: bytes, prefixes: tuple[bytes, ...]) -> tuple[bytes, bytes]:
-    """Where this application is mounted, as its clients see it, and the path behind that; both percent-encoded.
+    """Split a path into the mount point, as clients see it, and the remainder. Both are percent-encoded.
 
-    Servers and frameworks do not agree on how much of ``root_path`` is in the path: all of it (uvicorn, Starlette),
-    only its end, where a proxy took the beginning away (FastAPI's ``root_path``, and a mount below it), or nothing. So
-    the most of it counts that leaves a path of ours.
+    Servers and frameworks disagree on how much of ``root_path`` the path includes: all of it (uvicorn, Starlette), only
+    a suffix because a proxy stripped the rest (FastAPI's ``root_path`` with a mount under it), or none. This function
+    strips the longest suffix of ``root_path`` that leaves a path that the application serves.
 
     Args:
-        raw: A path, percent-encoded.
-        root: ``root_path``, as UTF-8, without percent-encoding.
+        raw: The percent-encoded path.
+        root: ``root_path`` as UTF-8, not percent-encoded.
         prefixes: The path prefixes that the application serves.
     """
     root = root.rstrip(b"/")
@@ -80,7 +81,7 @@ def divide(raw: bytes, root: bytes, prefixes: tuple[bytes, ...]) -> tuple[bytes,
 
 
 def _behind(raw: bytes, root: bytes) -> int | None:
-    """Where ``raw`` goes on behind ``root``, however that is encoded in it; None: it does not begin so."""
+    """Return the index just after the leading segments of ``raw`` that spell ``root`` in any encoding, or None."""
     at = len(root)
     if not raw.startswith(root) or raw[at : at + 1] not in (b"", b"/"):
         at = _decoded(raw, root)
@@ -88,7 +89,7 @@ def _behind(raw: bytes, root: bytes) -> int | None:
 
 
 def _decoded(raw: bytes, root: bytes) -> int:
-    """How long the beginning of ``raw`` is that stands for ``root``; -1: there is none."""
+    """Return the length of the prefix of ``raw`` that decodes to ``root``, or -1 if there is none."""
     at = 0
     for byte in root:
         width = 3 if raw[at : at + 1] == b"%" else 1

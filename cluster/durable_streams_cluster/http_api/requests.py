@@ -1,6 +1,6 @@
-"""A request to what is asked of ``api.Streams``: pure, strict, the whole protocol in one read (PROTOCOL 5, 8).
+"""Decoding of HTTP requests into commands and reads for the stream service (PROTOCOL 5, 8). Pure and strict.
 
-A request that breaks a rule raises ``BadRequest``; nothing was stored then.
+An invalid request raises ``BadRequest`` before anything is stored.
 """
 
 import re
@@ -24,11 +24,11 @@ from durable_streams_cluster.streams.offsets import Offset
 
 LIST_DEFAULT = 100
 LIST_MOST = 1000
-"""Streams that one answer names."""
+"""The maximum number of streams in one listing response."""
 
 
 BEARER = "access_token"
-"""For those who read and cannot send headers: a browser's EventSource, an image, a link (RFC 6750, section 2.3)."""
+"""The token query parameter, for readers that cannot set headers: EventSource, images, links (RFC 6750 section 2.3)."""
 
 
 class Live(Enum):
@@ -43,7 +43,7 @@ _LIVE: Mapping[str | None, Live] = {None: Live.NO, "long-poll": Live.LONG_POLL, 
 
 
 class ReadRequest(msgspec.Struct, frozen=True):
-    """A GET."""
+    """A decoded GET request for a stream."""
 
     at: Offset | From
     live: Live
@@ -53,11 +53,11 @@ class ReadRequest(msgspec.Struct, frozen=True):
     view: str | None = None
     """The name of the read view to return instead of the stream's messages (see ``extensions``)."""
     personal: bool = False
-    """It says who asks, if only to somebody in front who looked: what is answered is for nobody else."""
+    """Whether the request has credentials, possibly for a proxy in front. If so, the response is marked private."""
 
 
 class ListRequest(msgspec.Struct, frozen=True):
-    """A GET of all streams."""
+    """A decoded request to list streams."""
 
     prefix: str
     after: str
@@ -65,13 +65,13 @@ class ListRequest(msgspec.Struct, frozen=True):
 
 
 def decode_fork(headers: Headers, roots: Iterable[bytes], limits: Limits) -> Fork | None:
-    """The fork headers of a PUT (PROTOCOL 4.2); ``roots``: where this application is mounted, see ``source_path``."""
+    """Decode the fork headers of a PUT (PROTOCOL 4.2). ``roots`` are the mount points; see ``source_path``."""
     source = headers.get(b"stream-forked-from")
     sub_offset = h.integer(headers, b"stream-fork-sub-offset", "Stream-Fork-Sub-Offset")
     if source is None:
         for name in ("Stream-Fork-Offset", "Stream-Fork-Sub-Offset"):
             if name.lower().encode() in headers:
-                raise BadRequest(name, "needs Stream-Forked-From")
+                raise BadRequest(name, "requires Stream-Forked-From")
         return None
     return Fork(paths.source_path(source, roots, limits.max_path_bytes), h.fork_offset(headers), sub_offset or 0)
 
@@ -85,16 +85,16 @@ def decode_create(
     owner: str | None,
     limits: Limits,
 ) -> Create:
-    """PUT (PROTOCOL 5.1, 4.2).
+    """Decode a PUT request (PROTOCOL 5.1, 4.2).
 
     Args:
-        path: Of the stream, decoded.
-        headers: By lower-case name.
-        body: First content, possibly empty.
-        fork: From ``decode_fork``.
-        source_type: The content type of a fork's source, as it is now; needed when there is a body without a type.
-        owner: Whose the stream is to be.
-        limits: The bounds.
+        path: The decoded stream path.
+        headers: The request headers, by lower-case name.
+        body: The initial content, possibly empty.
+        fork: The result of ``decode_fork``.
+        source_type: The current content type of the fork's source. Needed if there is a body but no Content-Type.
+        owner: The owner of the new stream.
+        limits: The request limits.
     """
     h.refuse_if_match(headers, "PUT")
     h.refuse_encoded(headers)
@@ -102,8 +102,8 @@ def decode_create(
     validation.one_end(ttl_s, expires_at_ms, "Stream-TTL", "Stream-Expires-At")
     content_type = h.content_type(headers, limits)
     if body and content_type is None and fork is not None:
-        # The command then asks for this type: should the source be replaced meanwhile, the body never lands in a
-        # stream of another one.
+        # Pin the type in the command. If the source is replaced concurrently, the body then cannot end up in a stream
+        # of a different type.
         content_type = source_type
     return Create(
         path=path,
@@ -118,13 +118,13 @@ def decode_create(
 
 
 def decode_delete(path: str, headers: Headers) -> Delete:
-    """DELETE (PROTOCOL 5.4)."""
+    """Decode a DELETE request (PROTOCOL 5.4)."""
     h.refuse_if_match(headers, "DELETE")
     return Delete(path)
 
 
 def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> Append:
-    """POST (PROTOCOL 5.2, 5.3). An empty body is valid only when it closes; its content type is then ignored."""
+    """Decode a POST request (PROTOCOL 5.2, 5.3). Only a close may have no body; its content type is then ignored."""
     h.refuse_encoded(headers)
     close = h.is_closed(headers)
     producer = h.producer(headers, limits)
@@ -135,13 +135,13 @@ def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> A
             raise BadRequest("Content-Type", "is missing")
         body = validation.appended(body, content_type)
     elif not close:
-        raise BadRequest("body", "is empty; only a request with Stream-Closed: true may be")
+        raise BadRequest("body", "must not be empty unless Stream-Closed is true")
     append = Append(path, content_type, body, close, h.stream_seq(headers, limits), producer, h.if_match(headers))
     return validation.one_condition(append, "If-Match", "the producer headers")
 
 
 def decode_read(query: bytes, headers: Headers, who: Principal = ANYONE) -> ReadRequest:
-    """GET (PROTOCOL 5.6-5.8), by ``who``. Parameters that are not the protocol's are left alone."""
+    """Decode a GET request (PROTOCOL 5.6-5.8). Unknown query parameters are ignored."""
     given: dict[str, str] = {}
     for name, value in parse_qsl(query.decode("latin-1"), keep_blank_values=True):
         if name in ("offset", "live", "cursor", "view"):
@@ -162,18 +162,18 @@ def decode_read(query: bytes, headers: Headers, who: Principal = ANYONE) -> Read
 
 
 def decode_list(query: bytes) -> ListRequest:
-    """GET of ``/v1/stream/`` itself: which streams there are (a superset of the protocol)."""
+    """Decode ``GET /v1/stream/``, which lists streams (a protocol extension)."""
     given: dict[str, str] = {}
     try:
         for name, value in parse_qsl(query.decode("ascii"), keep_blank_values=True, errors="strict"):
             if name == BEARER:
                 continue
             if name not in ("prefix", "after", "limit"):
-                raise BadRequest(name or "''", "is not a parameter of a list: there are prefix, after and limit")
+                raise BadRequest(name or "''", "is not a list parameter; use prefix, after or limit")
             if name in given:
                 raise BadRequest(name, "may be given only once")
             if validation.has_control(value):
-                raise BadRequest(name, "has a control character, which no path has")  # a NUL ends a path in its key
+                raise BadRequest(name, "must not contain control characters")  # NUL terminates a path in a storage key.
             given[name] = value
     except UnicodeDecodeError:
         raise BadRequest("query", "is not UTF-8") from None

@@ -1,4 +1,4 @@
-"""Outcomes, rejections and refusals as HTTP: one exhaustive match each (PROTOCOL 5; DESIGN: Unknown outcomes)."""
+"""Encoding of outcomes, rejections and errors as HTTP responses (PROTOCOL 5; DESIGN: Unknown outcomes)."""
 
 import json
 from collections.abc import Mapping
@@ -51,13 +51,13 @@ _OF_REQUESTS: Mapping[str, int] = {
     "path_too_long": 414,
     ENCODED: 415,
 }
-"""Others that break a rule are answered 400."""
+"""HTTP status by ``BadRequest`` code. All other codes map to 400."""
 _JSON: Header = (b"content-type", b"application/json")
 _NO_STORE: Header = (b"cache-control", b"no-store")
 
 
 class Response(msgspec.Struct):
-    """One whole HTTP response; names in lower case."""
+    """A complete HTTP response. Header names are lower-case."""
 
     status: int
     headers: list[Header]
@@ -65,55 +65,58 @@ class Response(msgspec.Struct):
 
 
 def next_offset(offset: Offset) -> Header:
-    """The Stream-Next-Offset header."""
+    """Return the Stream-Next-Offset header."""
     return (b"stream-next-offset", bytes(offset))
 
 
 def first_offset(offset: Offset) -> Header:
-    """The Stream-First-Offset header (a superset of the protocol): where what is kept begins."""
+    """Return the Stream-First-Offset header (a protocol extension): the earliest retained offset."""
     return (b"stream-first-offset", bytes(offset))
 
 
 def offset_tag(offset: Offset) -> Header:
-    """An ETag that If-Match of the next append takes as it is."""
+    """Return an ETag header whose value can be sent unchanged as If-Match of the next append."""
     return (b"etag", b'"%s"' % bytes(offset))
 
 
 def integer(name: bytes, value: int) -> Header:
-    """A header with a number."""
+    """Return a header with an integer value."""
     return (name, b"%d" % value)
 
 
 def framed(response: Response, *, head: bool = False) -> list[Header]:
-    """Its headers, with its length; HEAD leaves out what it does not know: no length is better than a wrong one."""
+    """Add Content-Length to the response's headers and return them.
+
+    It is omitted for 204 and 304, and for a successful HEAD response whose length is unknown.
+    """
     if response.status not in (204, 304) and not (head and response.status == 200 and not response.body):
         response.headers.append((b"content-length", b"%d" % len(response.body)))
     return response.headers
 
 
 def problem(status: int, code: str, message: str, headers: tuple[Header, ...] = (), **details: object) -> Response:
-    """An error with a JSON body: ``{"error": {"code", "message", …}}``."""
+    """Build an error response with the JSON body ``{"error": {"code", "message", ...}}``."""
     body = json.dumps({"error": {"code": code, "message": message, **details}}, separators=(",", ":")).encode()
     return Response(status, [*COMMON, _JSON, _NO_STORE, *headers], body)
 
 
 def bad_request(error: BadRequest) -> Response:
-    """A request that breaks a rule."""
+    """Build the response to an invalid request."""
     status = _OF_REQUESTS.get(error.code, 400)
     return problem(status, error.code, f"{error.field} {error.rule}", field=error.field)
 
 
 def refused_append(error: ClusterError, append: Append) -> Response:
-    """``refused``, of an append."""
+    """Build the response to an append that failed with ``error``."""
     return refused(error, append.producer, plain_append=append.producer is None and bool(append.body))
 
 
 def refused(error: ClusterError, producer: Producer | None = None, *, plain_append: bool = False) -> Response:
-    """What this node cannot do now.
+    """Build the response to a request that failed with ``error``.
 
-    503 says: certainly not stored. After an unknown outcome, producers and what is idempotent (a close without a body
-    too) get 504 and may ask again; a plain append gets 409, because official clients resend after 5xx and would store
-    it twice.
+    503 guarantees that nothing was stored. After an unknown outcome, producer appends and idempotent requests
+    (including a close without a body) get 504 and can be retried. A plain append gets 409 instead, because the official
+    clients retry after a 5xx and would store it twice.
     """
     if isinstance(error, Unauthenticated | Forbidden):
         return _unwelcome(error)
@@ -130,7 +133,7 @@ def refused(error: ClusterError, producer: Producer | None = None, *, plain_appe
 
 
 def _unwelcome(error: Unauthenticated | Forbidden) -> Response:
-    """RFC 6750, section 3: to who showed nothing it is not said that something is wrong with it."""
+    """Build a 401 or 403. If the request had no credentials, the challenge has no error code (RFC 6750 section 3)."""
     if isinstance(error, Forbidden):
         challenge = b'Bearer realm="durable-streams", error="insufficient_scope", scope="%s"' % error.needed.encode()
         return problem(403, "forbidden", str(error), ((b"www-authenticate", challenge),))
@@ -140,7 +143,7 @@ def _unwelcome(error: Unauthenticated | Forbidden) -> Response:
 
 
 def created(outcome: Created, location: bytes) -> Response:
-    """PROTOCOL 5.1."""
+    """Build the response to a successful PUT (PROTOCOL 5.1)."""
     headers = [
         *COMMON,
         (b"content-type", outcome.content_type.encode()),
@@ -154,12 +157,15 @@ def created(outcome: Created, location: bytes) -> Response:
 
 
 def acknowledged(offset: Offset) -> list[Header]:
-    """The headers of each answer to an append that was taken; a plain one gets 204, and no others."""
+    """Return the headers of every successful append. A plain append gets a 204 with only these."""
     return [*COMMON, next_offset(offset)]
 
 
 def appended(outcome: Appended, *, stored: bool) -> Response:
-    """PROTOCOL 5.2: 204; with producer headers 200 for new data, and 204 for a duplicate or a bare close."""
+    """Build the response to a successful append (PROTOCOL 5.2).
+
+    The status is 200 if a producer stored new data, and 204 for a plain append, a duplicate or a close without a body.
+    """
     headers = acknowledged(outcome.next_offset)
     if outcome.closed:
         headers.append(CLOSED)
@@ -171,7 +177,7 @@ def appended(outcome: Appended, *, stored: bool) -> Response:
 
 
 def lifetime(ttl_s: int | None, expires_at_ms: int | None) -> list[Header]:
-    """Stream-TTL or Stream-Expires-At."""
+    """Return the Stream-TTL or Stream-Expires-At header, if the stream has one."""
     headers = []
     if ttl_s is not None:
         headers.append(integer(b"stream-ttl", ttl_s))
@@ -181,12 +187,12 @@ def lifetime(ttl_s: int | None, expires_at_ms: int | None) -> list[Header]:
 
 
 def of(outcome: Outcome, location: bytes = b"", append: Append | None = None) -> Response:
-    """The response to a command.
+    """Build the response for the outcome of a command.
 
     Args:
-        outcome: What was decided.
-        location: The stream's URL, for 201.
-        append: The command, when it was one: a closed stream answers its producer in a way that ends its retries.
+        outcome: The state machine's result.
+        location: The stream's URL, if the command was a create.
+        append: The command, if it was an append. A rejection echoes its producer sequence number to stop retries.
     """
     match outcome:
         case Appended():
@@ -203,32 +209,35 @@ def of(outcome: Outcome, location: bytes = b"", append: Append | None = None) ->
         case NotFound() | SoftDeleted():
             return _absent(outcome, creating=append is None and bool(location))
         case ConfigMismatch(field):
-            return problem(409, "config_mismatch", f"a stream is here with another {field}", field=field)
+            return problem(409, "config_mismatch", f"stream already exists with a different {field}", field=field)
         case StreamClosed(at):
             return closed(at, append.producer if append is not None else None)
         case TypeMismatch(expected):
             return type_mismatch(expected, append.producer if append is not None else None)
         case SeqRegression(last):
-            message = f"Stream-Seq must be above {last.decode('latin-1')!r}"
+            message = f"Stream-Seq must be greater than {last.decode('latin-1')!r}"
             batch = final(append.producer if append is not None else None)
             return problem(409, "sequence_regression", message, batch, field="Stream-Seq")
         case OffsetMismatch(at):
             headers = (next_offset(at), offset_tag(at))
-            return problem(412, "offset_mismatch", f"the stream ends at {at}, not at If-Match", headers)
+            return problem(412, "offset_mismatch", f"If-Match does not match the tail offset {at}", headers)
         case StreamFull(max_bytes):
-            return problem(413, "stream_full", f"this stream may hold {max_bytes} bytes; nothing was stored")
+            message = f"append would exceed the stream's size limit of {max_bytes} bytes; nothing was stored"
+            return problem(413, "stream_full", message)
         case TooManyProducers(most):
-            message = f"{most} producers have written to this stream, the most it remembers: use one of their ids"
+            message = f"stream has reached its limit of {most} producers; reuse an existing producer ID"
             batch = final(append.producer if append is not None else None)
             return problem(409, "too_many_producers", message, batch, field="Producer-Id")
         case ProducerFenced(epoch):
             header = (integer(b"producer-epoch", epoch),)
-            return problem(403, "producer_fenced", f"epoch {epoch} of this producer was seen", header, epoch=epoch)
+            message = f"producer is fenced: the current epoch is {epoch}"
+            return problem(403, "producer_fenced", message, header, epoch=epoch)
         case ProducerBadStart():
-            return problem(400, "bad_request", "a new epoch begins with Producer-Seq 0", field="Producer-Seq")
+            # The SDK recognizes this error by the text "Producer-Seq 0".
+            return problem(400, "bad_request", "a new epoch must start with Producer-Seq 0", field="Producer-Seq")
         case ProducerGap(expected, received):
             seqs = (integer(b"producer-expected-seq", expected), integer(b"producer-received-seq", received))
-            message = f"batch {expected} comes before batch {received}"
+            message = f"producer sequence gap: expected {expected}, received {received}"
             return problem(409, "sequence_gap", message, seqs, expected=expected, received=received)
         case ForkSourceMissing():
             return problem(404, "source_not_found", "no stream at Stream-Forked-From", field="Stream-Forked-From")
@@ -239,14 +248,14 @@ def of(outcome: Outcome, location: bytes = b"", append: Append | None = None) ->
 
 
 def of_read(rejected: ReadRejected) -> Response:
-    """The response to a read that has no page (PROTOCOL 5.6, 8)."""
+    """Build the response to a rejected read (PROTOCOL 5.6, 8)."""
     match rejected:
         case NotFound() | SoftDeleted():
             return _absent(rejected, creating=False)
         case BadOffset():
-            return problem(400, "bad_request", "offset is not one that this stream gave out", field="offset")
+            return problem(400, "bad_request", "offset was not issued by this stream", field="offset")
         case OffsetGone(first):
-            message = "offset belongs to a stream that was here before, or to data no longer kept: read from -1"
+            message = "offset belongs to a deleted stream or to data that is no longer retained; read from -1"
             return problem(410, "offset_gone", message, (first_offset(first),), field="offset")
 
 
@@ -254,26 +263,26 @@ def _absent(outcome: NotFound | SoftDeleted, *, creating: bool) -> Response:
     if isinstance(outcome, NotFound):
         return problem(404, "not_found", "no stream at this path: create it with PUT")
     if creating:
-        return problem(409, "deleted", "a stream was deleted here and its forks still need its data")
+        return problem(409, "deleted", "the stream at this path was deleted, but its forks still need its data")
     return problem(410, "deleted", "this stream was deleted; its forks still need its data")
 
 
 def closed(at: Offset, producer: Producer | None) -> Response:
-    """An append to a closed stream, which ends at ``at``."""
+    """Build the response to an append to a closed stream, given the stream's final offset."""
     headers = (CLOSED, next_offset(at), *final(producer))
     return problem(409, "stream_closed", "this stream is closed", headers)
 
 
 def type_mismatch(expected: str, producer: Producer | None) -> Response:
-    """An append of another content type than the stream's, ``expected``."""
-    message = f"the stream holds {expected}"
+    """Build the response to an append whose content type differs from the stream's type, ``expected``."""
+    message = f"the stream holds {expected}"  # The SDK parses the content type from this text.
     return problem(409, "content_type_mismatch", message, final(producer), field="Content-Type")
 
 
 def final(producer: Producer | None) -> tuple[Header, ...]:
-    """What a 409 that is no gap tells a producer: it is about this very batch, and sending it again is of no use.
+    """Return the headers that tell a producer that a 409 is not a sequence gap, so that a retry cannot succeed.
 
-    Without these the official client reads "expected 0" and resends in a tight loop, for ever.
+    Without them, the official client assumes an expected sequence number of 0 and retries forever in a tight loop.
     """
     if producer is None:
         return ()

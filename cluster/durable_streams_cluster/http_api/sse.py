@@ -1,7 +1,7 @@
-"""Server-sent events out of pages (PROTOCOL 5.8). Pure.
+"""Encoding of pages as server-sent events (PROTOCOL 5.8). Pure.
 
-A page becomes one ``data`` event and one ``control`` event in one piece of bytes: they leave in one write, because a
-connection that ended between them would leave the client with data at the old offset, to be read again.
+A page becomes one ``data`` event and one ``control`` event, which are sent in a single write. If the connection ended
+between the two, the client would have the data but not the new offset, and would read the data again.
 """
 
 from base64 import b64encode
@@ -14,21 +14,22 @@ from durable_streams_cluster.streams.metadata import media_type
 KEEP_ALIVE = b": keep-alive\n\n"
 
 SLICE_BYTES = 192 * 1024
-"""Encoded at a time; a multiple of 3, so that base64 has no padding in the middle."""
+"""Bytes encoded per slice. A multiple of 3, so that only the last base64 slice has padding."""
 
 
 def is_binary(content_type: str) -> bool:
-    """Whether data events carry base64: everything but ``text/*`` and ``application/json``."""
+    """Return whether data events are base64-encoded: true for all types except ``text/*`` and ``application/json``."""
     kind = media_type(content_type)
     return not kind.startswith("text/") and kind != "application/json"
 
 
 def encode(page: Page) -> Iterator[None]:
-    """Make the page's ``data`` event, once for all its readers, in slices: the caller may let others run in between.
+    """Encode the page's ``data`` event and cache it on the page for all its readers. Yield after each slice.
 
-    CR, LF and CRLF all end a line of an event stream (WHATWG HTML 9.2.5), so each line gets its own field. A parser
-    drops one space after the colon: a line that begins with a space gets one more to lose. A CRLF that two appends
-    share is one line end: the page before has ended the line, and a page that is nothing else has no event.
+    CR, LF and CRLF all end a line in an event stream (WHATWG HTML 9.2.5), so each line gets its own ``data`` field.
+    Parsers strip one space after the colon, so a line that starts with a space gets an extra one. A CRLF that is split
+    across two pages is one line break: the first page has already ended the line, so the second drops its LF, and has
+    no data event if nothing else remains.
     """
     yield from mark(page)
     payload = page.content
@@ -57,7 +58,7 @@ def encode(page: Page) -> Iterator[None]:
 
 
 def control_event(page: Page, cursor: str) -> bytes:
-    """Where the reader stands now; no cursor once the stream is closed, for nobody comes back."""
+    """Return the ``control`` event after a page. It has no cursor if the stream is closed, as no request follows."""
     fields = f'"streamNextOffset":"{page.next}"'
     if page.closed:
         fields += ',"streamClosed":true,"upToDate":true'
@@ -69,7 +70,7 @@ def control_event(page: Page, cursor: str) -> bytes:
 
 
 def event(page: Page, cursor: str) -> bytes:
-    """Data, if there is any, and control, in one piece."""
+    """Return the page's ``data`` event, if it has data, followed by its ``control`` event."""
     control = control_event(page, cursor)
     if not page.records:
         return control

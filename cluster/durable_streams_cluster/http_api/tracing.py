@@ -1,4 +1,4 @@
-"""An application whose requests are spans, each with what it causes in this process below it."""
+"""OpenTelemetry tracing of HTTP requests: one span per request, the parent of the work it causes in this process."""
 
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -15,7 +15,10 @@ ROUTE = f"{paths.PREFIX.decode()}{{path}}"
 
 
 class Traced:
-    """Around a gateway; see OpenTelemetry's conventions for HTTP spans. Queries stay out: they may hold secrets."""
+    """A wrapper that traces an application's requests, following OpenTelemetry's conventions for HTTP spans.
+
+    Query strings are not recorded, because they may contain secrets.
+    """
 
     def __init__(self, app: "GatewayApp", traces: "Traces") -> None:
         self._app = app
@@ -29,7 +32,7 @@ class Traced:
             return self._app.begin(_Answered(request, span) if span.is_recording() else request)
 
     async def __call__(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
-        """See ``GatewayApp``."""
+        """Serve one request (ASGI 3) inside a span."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
@@ -61,7 +64,7 @@ class Traced:
 
 
 class _Answered:
-    """A request whose answer ends its span."""
+    """A fast-path request that ends its span when it is responded to."""
 
     def __init__(self, request: FastRequest, span: "Span") -> None:
         self._request = request

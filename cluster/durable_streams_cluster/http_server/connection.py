@@ -32,16 +32,16 @@ STALLED_MS = 1000
 """Under memory pressure, a client that reads nothing for this long is disconnected."""
 LINGER_MS = 2000
 LINGER_BYTES = MIB
-"""Bounds of a lingering close. A refused client may still be sending. Closing at once would reset the connection and
-discard the response, so the server stops writing and keeps reading, for at most ``limits.max_lingering`` clients."""
+"""Limits of a lingering close. A rejected client may still be sending. Closing at once would reset the connection and
+discard the response, so the server stops writing and keeps reading, for at most ``max_lingering`` clients."""
 MAX_HEADERS = 100
 MAX_PIPELINED = 32
 MAX_PIPELINED_HEADERS = 160
-"""Bounds on the queued requests of one connection and on their headers. One 256 KiB read could hold 14,000 requests."""
+"""Limits on the queued requests of one connection and on their headers. One 256 KiB read could hold 14,000 requests."""
 
 
 def _refusal(status: int, code: str, message: str) -> bytes:
-    """Serialize an error response from after its date header. It has the application's format and CORS headers."""
+    """Serialize an error response without its status line and date, in the application's format, with CORS headers."""
     retry = ((b"retry-after", b"1"),) if status == 503 else ()
     answer = problem(status, code, message, (*retry, (b"connection", b"close")))
     lines = [*answer.headers, (b"content-length", b"%d" % len(answer.body))]
@@ -49,8 +49,8 @@ def _refusal(status: int, code: str, message: str) -> bytes:
 
 
 REFUSALS = {
-    400: _refusal(400, "bad_request", "the request is malformed, or has not one valid Host header"),
-    408: _refusal(408, "request_timeout", "the request head took too long"),
+    400: _refusal(400, "bad_request", "the request is malformed or does not have exactly one valid Host header"),
+    408: _refusal(408, "request_timeout", "the request head was not received within the timeout"),
     414: _refusal(414, "target_too_long", "the request target is too long"),
     431: _refusal(431, "head_too_large", "the request head is too large"),
     501: _refusal(501, "method_not_supported", "the method is not supported"),
@@ -59,7 +59,7 @@ REFUSALS = {
 
 
 class SharedState(ServerState, ResponseState):
-    """State shared by all connections of one listener."""
+    """State shared by all of a listener's connections."""
 
     def __init__(
         self, limits: Limits, clock: Clock, *, budget: ResponseBudget, origins: frozenset[bytes] | None
@@ -73,7 +73,7 @@ class SharedState(ServerState, ResponseState):
         """Monotonic time of the last sweep. Up to a second stale, which saves a clock read per request."""
         self.draining = False
         self.lingering: set[asyncio.Protocol] = set()
-        """Refused connections in a lingering close. They are no longer in ``connections``."""
+        """Rejected connections in a lingering close. They are no longer in ``connections``."""
         self.max_lingering = max_lingering(limits.max_connections)
         self.refused: Counter[str] = Counter()
         self.stalled: dict[asyncio.Protocol, int] = {}
@@ -113,7 +113,7 @@ class SlowReaderDetector:
         """Return whether the client has stalled or reads below the minimum rate.
 
         Without the minimum rate, a client that reads an occasional byte could hold a page and a connection forever.
-        Under memory pressure (``pressed``), a stall is tolerated only for ``STALLED_MS``.
+        Under memory pressure, a stall is tolerated only for ``STALLED_MS``.
         """
         if unsent != self._unsent:
             self._unsent, self._since_ms = unsent, now_ms
@@ -128,7 +128,7 @@ class SlowReaderDetector:
 
 
 class _RefusedError(Exception):
-    """Raised in a parser callback to stop the parser and refuse the request."""
+    """Raised in a parser callback to stop the parser and reject the request."""
 
     def __init__(self, status: int) -> None:
         self.status = status
@@ -139,12 +139,12 @@ class Connection(HttpToolsProtocol):
 
     Attributes:
         in_head: Whether the parser is between two requests or inside a head.
-        unparsed: Bytes read since the parser last completed a head or a message, or produced body bytes.
-        since_ms: Start of the current phase (open, first byte of a head, response complete, refusal), for the sweep.
-        cycle: The exchange being received. With pipelining, it can be later than ``answering``.
-        answering: The exchange being answered.
-        fresh: An exchange that the application has not seen yet. It starts after the whole read is parsed, so that a
-            body in the same read is available to the fast path.
+        unparsed_bytes: Bytes read since the parser last completed a head or a message, or produced body bytes.
+        since_ms: Start of the current phase (open, first byte of a head, response complete, rejection), for the sweep.
+        cycle: The exchange being received. With pipelining, it can be later than ``active_exchange``.
+        active_exchange: The exchange being responded to.
+        pending_exchange: An exchange that the application has not seen yet. It starts after the whole read is parsed,
+            so that a body in the same read is available to the fast path.
         valid_host: The last ``Host`` value that passed validation. Most connections send only one.
     """
 
@@ -175,7 +175,7 @@ class Connection(HttpToolsProtocol):
     # --- Transport callbacks.
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Accept the connection, or refuse it before reading if the listener is full."""
+        """Accept the connection, or reject it before reading if the listener is full."""
         state = self.server_state
         self.since_ms = state.now_ms
         if len(state.connections) >= state.limits.max_connections:
@@ -348,11 +348,11 @@ class Connection(HttpToolsProtocol):
 
     @property
     def busy(self) -> bool:
-        """Whether a request is being answered. A request with a broken body does not count: it is refused."""
+        """Whether a response is in progress. A request with a malformed body does not count, because it is rejected."""
         answering = self.answering
         return answering is not None and not (answering.response_complete or answering.disconnected)
 
-    def check(self, now_ms: int) -> None:
+    def check_timeouts(self, now_ms: int) -> None:
         """Enforce the timeouts; called by the sweep."""
         limits = self.server_state.limits
         waited_s = (now_ms - self.since_ms) / 1000
@@ -386,7 +386,7 @@ class Connection(HttpToolsProtocol):
             self.cycle.keep_alive = False  # Answer the earlier, valid requests, then close.
             return
         if self.busy:
-            # The body being received is broken: the application must not treat it as complete.
+            # The body being received is malformed. The application must not treat it as complete.
             self.cycle.disconnected = True
             self.cycle.notify()
             if self.cycle.response_started or self.pipeline:
@@ -404,25 +404,25 @@ class Connection(HttpToolsProtocol):
 
     def _begin(self, exchange: Exchange) -> None:
         if exchange.disconnected or self.transport.is_closing():
-            return  # Its body was refused, or the previous response closed the connection.
+            return  # Its body was rejected, or the previous response closed the connection.
         # A client that is not reading takes the ASGI path, whose ``send`` applies backpressure.
         fast_path = self.fast_path if not exchange.more_body and not self.flow.write_paused else None
         if fast_path is None or not fast_path.begin(exchange):
             self._start_asgi_task(exchange, self.app)
 
     def _close(self) -> None:
-        """Flush corked responses, then close."""
+        """Flush the coalesced responses, then close."""
         self.server_state.cork.flush()
         self.transport.close()
 
     def _is_head(self) -> bool:
-        """Return whether a refusal would answer a HEAD request and so has no content (RFC 9110 9.3.2)."""
+        """Return whether the request being rejected is a HEAD, whose response has no content (RFC 9110 9.3.2)."""
         if self.in_head:
             return self.url != b"" and self.parser.get_method() == b"HEAD"  # A target implies a parsed method.
         return not self.cycle.response_complete and self.cycle.scope["method"] == "HEAD"
 
     def _check_host(self, version: str) -> None:
-        """Refuse a Host that is invalid, repeated or, except in HTTP/1.0, missing (RFC 9112 3.2)."""
+        """Reject a Host that is invalid, repeated or, except in HTTP/1.0, missing (RFC 9112 3.2)."""
         if self.host is not None and is_host(self.host):
             self.valid_host = self.host
         elif self.host is not None or version >= "1.1":

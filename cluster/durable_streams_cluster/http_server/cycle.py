@@ -2,7 +2,7 @@
 
 :class:`Exchange` holds the response head until the first body chunk, as the ASGI specification asks. That saves a
 system call and a packet, measured at a third of the CPU time of a small response. ``receive`` is uvicorn's.
-:class:`Cork` batches small responses across connections.
+:class:`Cork` coalesces the writes of small responses across connections.
 
 ``tests/cluster/http_server/test_uvicorn_contract.py`` fails if uvicorn changes something that is replaced here.
 """
@@ -26,7 +26,7 @@ from durable_streams_cluster.streams.offsets import Offset
 JOIN_BYTES = 128 * 1024
 """A larger body chunk is not copied into one buffer with its framing."""
 CORKED_BYTES = 4 * 1024
-"""A larger response is sent immediately, because corked bytes do not count against the response budget."""
+"""A larger response is sent immediately, because coalesced bytes do not count against the response budget."""
 
 _UNTIL_CLOSE = -1
 """Content length of a body that ends when the connection closes (HTTP/1.0)."""
@@ -45,7 +45,7 @@ _log = logging.getLogger(__name__)
 
 
 class Cork:
-    """Delays the small responses of one listener until the next event loop iteration.
+    """Write coalescing ("corking"): delays the small of a listener's responses until the next event loop iteration.
 
     Appends that share a batch are answered in one iteration. If each response were sent immediately, it would wake a
     client that takes the CPU and sleeps again before the next response is ready. Sending them back to back halved the
@@ -73,7 +73,7 @@ class Cork:
 
 
 class ResponseState:
-    """State shared by all responses of one listener."""
+    """State shared by all of a listener's responses."""
 
     def __init__(self, origins: frozenset[bytes] | None) -> None:
         self.date_line = b""
@@ -153,19 +153,19 @@ class Exchange(RequestResponseCycle):
         finally:
             scope.pop("extensions", None)  # Breaks a reference cycle through this exchange.
         if failure is None and not (self.response_complete or self.disconnected):
-            failure = RuntimeError("the application ended before its answer did")
+            failure = RuntimeError("the ASGI application returned without completing its response")
         if failure is not None:
             self.fail(failure)
 
     def fail(self, error: Exception) -> None:
         """Log the error, then respond with 500 or, if the head was already sent, close the connection."""
         request_id = self._request_id()
-        fields = {"fields": {"request_id": request_id.decode()}}
-        _log.error("a request failed: %s %s", self.method, self.scope["path"], exc_info=error, extra=fields)
+        fields = {"request_id": request_id.decode(), "method": self.method, "path": self.scope["path"]}
+        _log.error("HTTP request failed", exc_info=error, extra={"fields": fields})
         if self.disconnected or self.response_complete:
             return
         if self.response_started and not self.head:
-            self.transport.close()  # Mid-body: the missing end tells the client.
+            self.transport.close()  # The body has started. The client detects the failure from the truncation.
             return
         self.response_started, self.head = False, b""
         self.chunked_encoding, self.expected_content_length = None, 0
@@ -180,7 +180,7 @@ class Exchange(RequestResponseCycle):
         return given if _REQUEST_ID.fullmatch(given) else b"%016x" % _random.getrandbits(64)
 
     def answer(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
-        """Send a complete response, corked if it is small."""
+        """Send a complete response. A small one goes through the write coalescer."""
         if self.disconnected:
             return
         self._start(status, headers)
@@ -275,7 +275,7 @@ class Exchange(RequestResponseCycle):
             self.chunked_encoding = False
             self.expected_content_length = int(value)
         elif name == b"transfer-encoding":
-            raise RuntimeError("framing is the server's: leave transfer-encoding out")
+            raise RuntimeError("the application must not set transfer-encoding; the server frames the response")
         elif b"close" in value.lower():
             self.keep_alive = False
             return True
@@ -314,5 +314,5 @@ class Exchange(RequestResponseCycle):
             return body
         self.expected_content_length -= len(body)
         if self.expected_content_length < 0 or (self.expected_content_length and not more_body):
-            raise RuntimeError("the body is not as long as content-length says")
+            raise RuntimeError("the response body length does not match content-length")
         return body

@@ -1,12 +1,14 @@
-"""Binds an ASGI application to the HTTP server; the only module that knows that it is uvicorn, with httptools.
+"""The HTTP listener, which serves an ASGI application with uvicorn's httptools protocol.
 
-uvicorn's ``Server`` is not used: it installs signal handlers, polls ten times a second, and exits the process when it
-cannot bind. Its protocol is, bounded by ``connection``.
+uvicorn's ``Server`` is not used, because it installs signal handlers, polls ten times a second, and exits the process
+when it cannot bind. Only its protocol class is used, with the limits that ``connection`` adds.
 
-What the application may rely on: the head of a response leaves with the first piece of its body (send an empty one to
-let it go alone); ``await send()`` waits while the client does not take what was sent before; after a client left,
-``send`` does nothing and ``receive`` answers ``http.disconnect``; an early answer (a 413 say) reaches the client
-although it is still sending, unless it carries ``connection: close``.
+The application can rely on the following:
+
+- The response head is sent with the first body chunk. Send an empty chunk to flush the head alone.
+- ``await send()`` applies backpressure: it waits while the client has not read earlier data.
+- After the client disconnects, ``send`` does nothing and ``receive`` returns ``http.disconnect``.
+- An early response, such as a 413, reaches a client that is still sending, unless it has ``connection: close``.
 """
 
 import asyncio
@@ -27,18 +29,21 @@ from durable_streams_cluster.net.listener import Acceptor, TlsProvider, bound_un
 from durable_streams_cluster.telemetry.metrics import Collector, Metric, counter, gauge
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
-"""An ASGI 3 application, whatever names it gives to scope, receive and send."""
+"""An ASGI 3 application, with any types for scope, receive and send."""
 
 LAST_CALL_S = 0.5
-"""At the end, idle connections stay so long: their clients know nothing yet, and busy ones learn it with their
-next answer. Whoever closes at once resets requests that are under way, and nobody knows then what became of them."""
+"""The time for which idle connections stay open during a drain.
+
+Their clients do not know about the drain yet; active clients learn of it from their next response. Closing at once
+would reset requests that are in flight and leave their outcome unknown.
+"""
 SWEEP_S = 1.0
 SWEEP_BATCH = 1000
-"""Connections looked at before the loop gets its turn: half a millisecond."""
+"""The number of connections checked before yielding to the event loop. A batch takes half a millisecond."""
 
 
 class HttpServer:
-    """One listener. ``start``, then ``drain``; ``clock`` drives every timeout (a test passes its own and sweeps)."""
+    """One HTTP listener. Call :meth:`start` to serve and :meth:`drain` to shut down."""
 
     def __init__(
         self,
@@ -51,26 +56,26 @@ class HttpServer:
         origins: frozenset[bytes] | None,
         name: str = "http",
         clock: Clock | None = None,
-        shares_port: bool = False,
-        secured: TlsProvider | None = None,
+        reuse_port: bool = False,
+        tls: TlsProvider | None = None,
     ) -> None:
-        """Not started yet.
+        """Configure the listener without binding it.
 
         Args:
-            app: What answers.
-            host: Where to listen.
-            port: 0: the system picks one.
-            limits: The bounds of all connections together, and of each.
+            app: The application to serve.
+            host: The address to listen on.
+            port: The port to listen on. 0 picks a free port.
+            limits: Per-connection and listener-wide limits.
             budget: Receives the count of response bytes that clients have not read.
             origins: The origins that CORS allows. None allows all.
-            name: Of the listener, for people.
-            clock: For every timeout.
-            shares_port: Other processes listen at the same address, and each takes some of the connections.
-            secured: None: connections are not encrypted.
+            name: The listener's name in logs, errors and metrics.
+            clock: Drives all timeouts. Tests pass a fake clock and call :meth:`sweep`.
+            reuse_port: Set ``SO_REUSEPORT``, so that several processes share the address and its connections.
+            tls: The TLS certificates. None serves plaintext.
         """
         self.host = host
         self.port = port
-        """The port asked for; after :meth:`start`, the real one."""
+        """The configured port or, after :meth:`start`, the bound port."""
         self.name = name
         self._config = uvicorn.Config(
             cast("Any", app),
@@ -83,35 +88,35 @@ class HttpServer:
             access_log=False,
             proxy_headers=False,
             server_header=False,
-            # Not used; given, so that uvicorn does not look for them in the environment.
+            # Unused, but set so that uvicorn does not read them from the environment.
             workers=1,
             forwarded_allow_ips=[],
         )
         self._config.load()
         self.state = SharedState(limits, clock or SystemClock(), budget=budget, origins=origins)
-        """What its connections share."""
-        self._shares_port = shares_port
-        self._secured = secured
+        """The state shared by the listener's connections."""
+        self._shares_port = reuse_port
+        self._secured = tls
         self._acceptors: list[Acceptor] = []
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def connections(self) -> int:
-        """Connections open now, refused ones not counted."""
+        """The number of open connections, excluding rejected ones."""
         return len(self.state.connections)
 
     @property
     def requests(self) -> int:
-        """Responses completed since the start."""
+        """The number of responses completed since the start."""
         return self.state.total_requests
 
     @property
     def refused(self) -> "Counter[str]":
-        """Connections ended for a bound, by reason: a status, ``idle``, ``slow_reader`` or ``drain``."""
+        """Connections closed by a limit, by reason: an HTTP status, ``idle``, ``slow_reader`` or ``drain``."""
         return self.state.refused
 
     async def start(self) -> None:
-        """Bind and accept. Raises ConfigError when the address cannot be had."""
+        """Bind the address and start accepting connections. Raises ConfigError if binding fails."""
         sockets = await listen(self.name, self.host, self.port, self._prepare)
         self.port = sockets[0].getsockname()[1]
         self._tick()
@@ -122,11 +127,15 @@ class HttpServer:
             acceptor.start()
 
     async def drain(self, timeout_s: float) -> bool:
-        """Stop accepting, let what is in flight finish, close. False when the time was up and the rest was cut off.
+        """Stop accepting connections, wait for the requests in flight, and close.
 
-        The port is closed before the first wait: whoever is told to come back after that is refused, and goes on.
-        From now on every answer says that its connection ends. Idle connections close after ``LAST_CALL_S``: a request
-        that is under way to one gets its answer. Live reads are in flight until the application ends them.
+        The port is closed before the first wait, so a client that reconnects gets a connection error and tries another
+        node. Every response from now on has ``connection: close``. Idle connections stay open for ``LAST_CALL_S``, so
+        that a request that is already on the wire gets a response. Live reads count as in flight until the application
+        ends them.
+
+        Returns:
+            False if the timeout expired and the remaining requests were aborted.
         """
         state = self.state
         state.draining = True
@@ -137,8 +146,8 @@ class HttpServer:
         for connection in list(state.connections):
             cast("Connection", connection).last_call()
         clean = await self._settle(timeout_s)
-        for each in [*state.connections, *state.lingering]:
-            cast("Connection", each).cut("drain")
+        for remaining in [*state.connections, *state.lingering]:
+            cast("Connection", remaining).cut("drain")
         for task in list(state.tasks):
             task.cancel()
         await asyncio.gather(*state.tasks, return_exceptions=True)
@@ -148,11 +157,11 @@ class HttpServer:
         return clean
 
     async def stop(self) -> None:
-        """Close now, whatever is in flight."""
+        """Close immediately and abort the requests in flight."""
         await self.drain(0)
 
     def sweep(self) -> None:
-        """Enforce what depends on time, now. Runs by itself once a second."""
+        """Enforce the timeouts of all connections and refresh the date header. Runs automatically once per second."""
         state = self.state
         state.now_ms = state.clock.steady_ms()
         if self._config.date_header:
@@ -164,9 +173,9 @@ class HttpServer:
         limits = self.state.limits
         if self._shares_port:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        # Inherited by what it accepts: the kernel ends a connection whose peer acknowledges nothing any more.
+        # Accepted sockets inherit this. The kernel closes a connection whose peer stops acknowledging data.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(limits.write_timeout_s * 1000))
-        # Inherited, too. It bounds what waits, not what is under way, and so costs no throughput (measured: 3 GB/s).
+        # Also inherited. It limits unsent bytes, not bytes in flight, so it costs no throughput (measured: 3 GB/s).
         bound_unsent(listener, limits.kernel_unsent_bytes)
 
     async def _settle(self, timeout_s: float) -> bool:
@@ -178,7 +187,7 @@ class HttpServer:
                 for connection in list(state.connections):
                     cast("Connection", connection).shutdown()
                 await self._all_gone()
-                while state.tasks:  # a request whose client left, still being answered
+                while state.tasks:  # Requests that are still running after their client disconnected.
                     await asyncio.wait(state.tasks)
         except TimeoutError:
             return False
@@ -202,7 +211,7 @@ class HttpServer:
 
     def _sweep_some(self, connections: list[Any], start: int) -> None:
         for connection in connections[start : start + SWEEP_BATCH]:
-            connection.check(self.state.now_ms)
+            connection.check_timeouts(self.state.now_ms)
         if start + SWEEP_BATCH < len(connections):
             asyncio.get_running_loop().call_soon(self._sweep_some, connections, start + SWEEP_BATCH)
 

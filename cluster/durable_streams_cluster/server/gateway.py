@@ -188,8 +188,8 @@ class Gateway:
             limits,
             budget=app.budget,
             origins=config.origins,
-            shares_port=shares_port,
-            secured=security.clients,
+            reuse_port=shares_port,
+            tls=security.clients,
         )
         self._readiness = Readiness({"cluster": self._reach.check})
         self.ops = build_ops_server(

@@ -303,7 +303,7 @@ class Node:
             config.limits,
             budget=app.budget,
             origins=config.origins,
-            secured=self._security.clients,
+            tls=self._security.clients,
         )
         self._metrics.register(connection_collector(server, self._ops))
         return server

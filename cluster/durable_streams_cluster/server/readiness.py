@@ -48,7 +48,7 @@ def build_ops_server(
     limits = replace(limits, max_connections=OPS_CONNECTIONS)
     app, budget = HealthApp(readiness.checks, metrics), ResponseBudget(limits)
     return HttpServer(
-        app, address.host, address.port, limits, budget=budget, origins=None, name="ops", secured=certificates
+        app, address.host, address.port, limits, budget=budget, origins=None, name="ops", tls=certificates
     )
 
 

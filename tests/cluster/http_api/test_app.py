@@ -1,4 +1,4 @@
-"""What the application counts, and what it holds."""
+"""Append metrics and request body buffering of the HTTP application."""
 
 import asyncio
 import threading
@@ -38,7 +38,7 @@ def test_only_what_was_stored_counts_as_an_append() -> None:
 
 
 def test_large_bodies_count_while_they_wait_to_be_decoded() -> None:
-    """Decoded in a thread, they could otherwise gather before it without a bound."""
+    """Otherwise bodies could queue up for a decoding thread without limit."""
 
     async def main() -> None:
         limits = Limits(max_append_bytes=300 * KIB, max_inflight_bytes=400 * KIB)
@@ -47,24 +47,25 @@ def test_large_bodies_count_while_they_wait_to_be_decoded() -> None:
         body = '"' + "x" * (299 * KIB) + '"'
         request = f"POST /v1/stream/s\ncontent-type: application/json\n\n{body}"
         thread, free = ThreadPoolExecutor(1), threading.Event()
-        thread.submit(free.wait, 60)  # Else the first may be decoded before the second comes.
+        # Block the thread, so that the first body is not decoded before the second arrives.
+        thread.submit(free.wait, 60)
         asyncio.get_running_loop().set_default_executor(thread)
         both = [asyncio.ensure_future(answered(world, request)) for _ in range(2)]
         await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
         free.set()
         assert [exchange.status for exchange in await asyncio.gather(*both)] == [204, 429]
-        assert (await answered(world, request)).status == 204, "what was held is free again"
+        assert (await answered(world, request)).status == 204, "the reserved bytes were not released"
 
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("come", [[], [b"", b"x"], [b"x", b"y"]], ids=["nothing", "an empty piece", "a piece"])
-def test_a_body_that_does_not_come_is_waited_for_as_long_as_is_said(come: list[bytes]) -> None:
-    """Before its first byte, too: that wait once had no end, and each such request held a connection for ever."""
+@pytest.mark.parametrize("chunks", [[], [b"", b"x"], [b"x", b"y"]], ids=["no chunk", "empty chunk", "one chunk"])
+def test_incomplete_body_times_out(chunks: list[bytes]) -> None:
+    """Regression: there was no timeout before the first byte, so such a request held its connection forever."""
 
     async def main() -> None:
         world = await started(limits=Limits(body_timeout_s=5))
-        exchange = Exchange("POST", b"/v1/stream/s", [(b"content-type", b"text/plain")], come)
+        exchange = Exchange("POST", b"/v1/stream/s", [(b"content-type", b"text/plain")], chunks)
         exchange.stays_open = True
         began_ms = world.clock.steady_ms()
         exchange.begin(world.app)

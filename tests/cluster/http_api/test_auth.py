@@ -1,4 +1,4 @@
-"""A gateway that knows who asks: what each may do, and what the others are told."""
+"""Authentication, authorization and rate limits of the HTTP API."""
 
 import asyncio
 
@@ -21,11 +21,11 @@ END_S = WALL_START_MS // 1000 + 3600
 
 
 async def nothing(_: str) -> bytes:
-    raise OSError("nobody is asked")
+    raise OSError("this test must not fetch a JWKS")
 
 
 class Guarded:
-    """A gateway on the streams of a node."""
+    """An HTTP application with authentication enabled, backed by a single node."""
 
     def __init__(self, world: World, policy: str = POLICY) -> None:
         self.world = world
@@ -36,7 +36,7 @@ class Guarded:
         self.app = http_app(world.streams, world.limits, world.clock, Metrics(), authenticator=self.guard)
 
     def begin(self, request: str, scope: str | None = None, **claims: object) -> Exchange:
-        """``scope``: of the token that goes with it; None: there is none."""
+        """Start a request with a token for ``scope``, or without a token if ``scope`` is None."""
         exchange = asgi.parse(request)
         if scope is not None:
             exchange.headers.append((b"authorization", f"Bearer {token(scope, **claims)}".encode()))
@@ -122,12 +122,12 @@ def test_who_cannot_send_headers_sends_the_token_in_the_url_to_read_and_for_noth
         read = await it.ask(f"GET {url}\n\n")
         assert (read.status, read.body) == (200, b"x")
         assert dict(read.answered)[b"cache-control"].startswith(b"private, ")
-        # Who logs in next in the same browser is not shown what is in its cache.
+        # The next user of the same browser must not get this response from its cache.
         assert dict(read.answered)[b"vary"] == b"authorization, cookie"
         assert (await it.ask(f"POST {url}" + TEXT)).status == 401
         assert (await it.ask(f"GET {url}&access_token=x\n\n")).status == 400
         assert (await it.ask(f"GET /v1/stream/?access_token={token('list:*')}\n\n")).status == 200
-        # For another stream it is of no use, nor when it was changed.
+        # A token for another stream is forbidden, and a tampered token is invalid.
         mine = token("read:chats/2")
         assert (await it.ask(f"GET /v1/stream/chats/1?access_token={mine}\n\n")).status == 403
         assert (await it.ask(f"GET /v1/stream/chats/1?access_token={mine[:-2]}xx\n\n")).status == 401
@@ -150,7 +150,7 @@ def test_other_ways_to_say_who_one_is() -> None:
     async def main() -> None:
         it = await guarded()
         basic = await it.ask("GET /v1/stream/chats/1\nauthorization: Basic YTpi\n\n")
-        assert (basic.status, b"must be 'Bearer' and a token" in basic.body) == (400, True)
+        assert (basic.status, b"must be 'Bearer' followed by a token" in basic.body) == (400, True)
         twice = f"authorization: Bearer {token('read:*')}\n"
         assert (await it.ask(f"GET /v1/stream/chats/1\n{twice}{twice}\n")).status == 400
         wrong = await it.ask("GET /v1/stream/chats/1\nauthorization: Bearer x\n\n")
@@ -168,7 +168,7 @@ def test_a_live_read_ends_with_what_allows_it(live: str) -> None:
         exchange = it.begin(request, "read:*", exp=WALL_START_MS // 1000)
         await exchange.finish()
         assert exchange.status in (200, 204)
-        assert it.world.clock.steady_ms() - began_ms == 10_000, "what clocks may differ"
+        assert it.world.clock.steady_ms() - began_ms == 10_000, "the read should end after the clock skew allowance"
 
         staying = it.begin(request, "read:*")
         await settle()
@@ -189,7 +189,8 @@ def test_limits_are_kept() -> None:
         assert large.status == 204
         more = await it.ask("POST /v1/stream/chats/1" + TEXT, "all:*", sub="a")
         assert (more.status, dict(more.answered)[b"retry-after"]) == (429, b"2")
-        assert (await it.ask("POST /v1/stream/chats/1" + TEXT, "all:*", sub="b")).status == 204, "another one"
+        other = await it.ask("POST /v1/stream/chats/1" + TEXT, "all:*", sub="b")
+        assert other.status == 204, "limits are per principal"
         live = "GET /v1/stream/chats/1?offset=now&live=long-poll\n\n"
         first = it.begin(live, "all:*", sub="b")
         await settle()
@@ -208,7 +209,7 @@ def test_fast_path_requires_a_principal_cached_under_the_current_policy() -> Non
         exchange = asgi.parse("POST /v1/stream/chats/1" + TEXT)
         exchange.headers.append((b"authorization", f"Bearer {token('append:chats/1')}".encode()))
         direct = Small(exchange)
-        assert not it.app.begin(direct), "who that is takes longer to find out"
+        assert not it.app.begin(direct), "the principal is not cached yet"
         exchange.begin(it.app)
         await exchange.finish()
         for _ in range(2):

@@ -39,45 +39,45 @@ def test_a_cursor_counts_intervals_from_its_epoch() -> None:
     assert caching.cursor(None, EPOCH + 19_999, 0.5) == "0"
     assert caching.cursor(None, EPOCH + 20_000, 0.5) == "1"
     assert caching.cursor("3", EPOCH + 5 * INTERVAL, 0.5) == "5"
-    assert caching.cursor(None, 0, 0.5) == "0", "a clock before the epoch is no reason to fail"
+    assert caching.cursor(None, 0, 0.5) == "0", "a clock before the epoch must not cause an error"
 
 
 @given(st.integers(0, 10**14), WALL_MS, JITTER)
-def test_a_cursor_never_goes_back_and_never_stays(asked: int, wall_ms: int, jitter: float) -> None:
+def test_a_cursor_never_goes_back_and_never_stays(request_cursor: int, wall_ms: int, jitter: float) -> None:
     now = max(0, (wall_ms - EPOCH) // INTERVAL)
-    answer = int(caching.cursor(str(asked), wall_ms, jitter))
-    if asked < now:
+    answer = int(caching.cursor(str(request_cursor), wall_ms, jitter))
+    if request_cursor < now:
         assert answer == now
     else:
-        assert asked < answer <= asked + 3600 * 1000 // INTERVAL
+        assert request_cursor < answer <= request_cursor + 3600 * 1000 // INTERVAL
 
 
 @given(st.lists(st.tuples(st.integers(-100_000, 100_000), JITTER), max_size=30))
 def test_a_client_that_echoes_its_cursor_never_sees_one_twice(steps: list[tuple[int, float]]) -> None:
-    """Whatever the wall clock does, back and forth."""
-    wall_ms, asked, seen = EPOCH + 10**9, None, -1
+    """The cursor increases even if the wall clock jumps backwards."""
+    wall_ms, request_cursor, seen = EPOCH + 10**9, None, -1
     for step_ms, jitter in steps:
         wall_ms += step_ms
-        asked = caching.cursor(asked, wall_ms, jitter)
-        assert int(asked) > seen
-        seen = int(asked)
+        request_cursor = caching.cursor(request_cursor, wall_ms, jitter)
+        assert int(request_cursor) > seen
+        seen = int(request_cursor)
 
 
 def test_a_cursor_never_goes_back_at_the_edge_of_what_is_accepted() -> None:
-    asked = "9" * 15
-    following = caching.cursor(asked, EPOCH, 0.5)
-    assert int(asked) < int(following) < int(caching.cursor(following, EPOCH, 0.5))
+    request_cursor = "9" * 15
+    following = caching.cursor(request_cursor, EPOCH, 0.5)
+    assert int(request_cursor) < int(following) < int(caching.cursor(following, EPOCH, 0.5))
 
 
-@pytest.mark.parametrize("asked", ["", "-1", "x", "1.5", " 5", "5\n", "\u0665", "9" * 400, "0x10"])
-def test_what_was_never_minted_is_ignored(asked: str) -> None:
-    assert caching.cursor(asked, EPOCH + 7 * INTERVAL, 0.5) == "7"
+@pytest.mark.parametrize("request_cursor", ["", "-1", "x", "1.5", " 5", "5\n", "\u0665", "9" * 400, "0x10"])
+def test_what_was_never_minted_is_ignored(request_cursor: str) -> None:
+    assert caching.cursor(request_cursor, EPOCH + 7 * INTERVAL, 0.5) == "7"
 
 
 @given(st.integers(0, 10**14), WALL_MS, JITTER)
-def test_the_jitter_stays_below_an_hour(asked: int, wall_ms: int, jitter: float) -> None:
-    lowest = int(caching.cursor(str(asked), wall_ms, 0.0))
-    assert lowest <= int(caching.cursor(str(asked), wall_ms, jitter)) <= lowest + 180
+def test_the_jitter_stays_below_an_hour(request_cursor: int, wall_ms: int, jitter: float) -> None:
+    lowest = int(caching.cursor(str(request_cursor), wall_ms, 0.0))
+    assert lowest <= int(caching.cursor(str(request_cursor), wall_ms, jitter)) <= lowest + 180
 
 
 # --------------------------------------------------------------------------------------------------------------- ETag
@@ -105,7 +105,7 @@ def test_a_tag_is_quoted_and_has_no_comma() -> None:
 
 
 @pytest.mark.parametrize(
-    ("sent", "same"),
+    ("sent", "expected"),
     [
         (None, False),
         (b'"a"', True),
@@ -120,8 +120,8 @@ def test_a_tag_is_quoted_and_has_no_comma() -> None:
         (b'"a":c', False),
     ],
 )
-def test_if_none_match(sent: bytes | None, same: bool) -> None:
-    assert caching.matches(sent, b'"a"') is same
+def test_if_none_match(sent: bytes | None, expected: bool) -> None:
+    assert caching.matches(sent, b'"a"') is expected
 
 
 # ------------------------------------------------------------------------------------------------------ Cache-Control

@@ -1,4 +1,4 @@
-"""Events tell where they are, and everything else stays as it was sent."""
+"""Offset injection into Durable State events, which must leave all other bytes unchanged."""
 
 import json
 
@@ -15,7 +15,7 @@ OFFSET = '"offset":"0000000000000001_0000000000000099"'
 
 
 @pytest.mark.parametrize(
-    ("sent", "told"),
+    ("sent", "expected_headers"),
     [
         ('{"type":"u","value":1.0,"headers":{"operation":"insert"}}', f'{{"operation":"insert",{OFFSET}}}'),
         ('{"headers":{"operation":"insert"},"value":1.0}', f'{{"operation":"insert",{OFFSET}}}'),
@@ -24,10 +24,10 @@ OFFSET = '"offset":"0000000000000001_0000000000000099"'
         ('{"headers":{"control":"reset"}}', f'{{"control":"reset",{OFFSET}}}'),
     ],
 )
-def test_the_headers_of_events_say_where_they_are(sent: str, told: str) -> None:
+def test_injects_offset_into_event_headers(sent: str, expected_headers: str) -> None:
     before, after = sent.split("{", 2)[1], sent[sent.index("}", sent.index("operation") if "op" in sent else 0) + 1 :]
     found = marked(sent.encode(), AT).decode()
-    assert found == "{" + before + told + after
+    assert found == "{" + before + expected_headers + after
 
 
 HEADERS = '{"operation":"insert"}'
@@ -37,16 +37,16 @@ TOLD = f'{{"operation":"insert",{OFFSET}}}'
 @pytest.mark.parametrize(
     "message",
     [
-        '{"value":{"headers":HERE},"headers":THERE}',
-        '{"value":{"headers":HERE},"headers":THERE,"a":1.0,"a":"\\u0061"}',
-        '{"headers":THERE,"value":{"headers":HERE}}',
-        '{"a":[HERE,HERE],"headers": THERE ,"b":HERE}',
-        '{"headers":HERE,"headers":THERE}',
+        '{"value":{"headers":DECOY},"headers":TARGET}',
+        '{"value":{"headers":DECOY},"headers":TARGET,"a":1.0,"a":"\\u0061"}',
+        '{"headers":TARGET,"value":{"headers":DECOY}}',
+        '{"a":[DECOY,DECOY],"headers": TARGET ,"b":DECOY}',
+        '{"headers":DECOY,"headers":TARGET}',
     ],
 )
 def test_what_looks_like_them_is_left_alone(message: str) -> None:
-    sent = message.replace("THERE", HEADERS).replace("HERE", HEADERS)
-    assert marked(sent.encode(), AT).decode() == message.replace("THERE", TOLD).replace("HERE", HEADERS)
+    sent = message.replace("TARGET", HEADERS).replace("DECOY", HEADERS)
+    assert marked(sent.encode(), AT).decode() == message.replace("TARGET", TOLD).replace("DECOY", HEADERS)
 
 
 def test_what_is_nested_deeply_can_be_read() -> None:
@@ -108,4 +108,4 @@ def test_each_generation_has_its_own() -> None:
 def test_much_is_done_in_steps() -> None:
     event = b'{"value":"' + b"x" * 1000 + b'","headers":{"operation":"insert"}}'
     assert 10 < sum(1 for _ in mark(page(*[event] * 1000))) < 20
-    assert 10 < sum(1 for _ in mark(page(b",".join([event] * 1000)))) < 20, "also of one append"
+    assert 10 < sum(1 for _ in mark(page(b",".join([event] * 1000)))) < 20, "a single large append must be sliced too"

@@ -1,4 +1,4 @@
-"""Readers who stand at the same end: told together, each everything once and in order, whatever the others do."""
+"""SSE fan-out: each reader at the tail receives all data once and in order, regardless of the other readers."""
 
 import asyncio
 from random import Random
@@ -17,7 +17,7 @@ from tests.support.virtual_time_node import World, settle, simulate, started
 
 
 def counted(world: World) -> list[Offset | From]:
-    """Where the streams are read from now on."""
+    """Return a list that records the offset of every later read."""
     read, seen = world.streams.read, []
 
     async def noting(path: str, at: Offset | From, max_bytes: int | None = None, *, fresh: bool = True) -> Any:
@@ -29,7 +29,7 @@ def counted(world: World) -> list[Offset | From]:
 
 
 async def gone(world: World, *readers: Exchange) -> None:
-    """These leave; nothing of them stays."""
+    """Disconnect the readers and assert that no watch is left."""
     for reader in readers:
         reader.leave()
         await reader.finish()
@@ -90,7 +90,7 @@ def test_a_client_that_takes_nothing_goes_on_alone_from_where_it_stands() -> Non
         assert (data(slow), slow.pushed) == ("onetwothree", 0)
         await post(world, "s", "four")
         await settle()
-        assert (slow.pushed, other.pushed) == (1, 3), "it stands beside the other again"
+        assert (slow.pushed, other.pushed) == (1, 3), "the slow reader should have rejoined the group"
         assert data(slow) == data(other) == "onetwothreefour"
         await gone(world, slow, other)
 
@@ -98,7 +98,7 @@ def test_a_client_that_takes_nothing_goes_on_alone_from_where_it_stands() -> Non
 
 
 def test_who_has_not_taken_what_was_pushed_reads_nothing_more() -> None:
-    """What it read would be held, and counted nowhere, for as long as it takes nothing."""
+    """A page read for a stalled client would stay in memory without counting against the response budget."""
 
     async def main() -> None:
         world = await started()
@@ -110,7 +110,7 @@ def test_who_has_not_taken_what_was_pushed_reads_nothing_more() -> None:
             await post(world, "s", text)
             await settle()
         assert (data(slow), slow.pushed, other.pushed) == ("onetwo", 1, 3)
-        assert len(reads) == 3, "those of both together"
+        assert len(reads) == 3, "only the group should have read"
         slow.fills = False
         slow.take()
         await settle()
@@ -137,7 +137,7 @@ def test_who_asks_for_what_is_beyond_the_end_holds_up_nobody() -> None:
 
 
 def test_many_cursors_are_each_kept_though_not_all_events_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fanout, "MADE_BYTES", 100)
+    monkeypatch.setattr(fanout, "EVENT_CACHE_BYTES", 100)
 
     async def main() -> None:
         world = await started()
@@ -202,7 +202,7 @@ def test_another_stream_at_the_path_is_told_to_nobody() -> None:
 
 
 def test_who_is_ahead_of_the_others_waits_apart_and_is_told_nothing_twice() -> None:
-    """It came when the others had not been told yet: what they are waiting to read, it has."""
+    """The reader connects during the group's read, so it already has the data that the group is waiting for."""
 
     async def main() -> None:
         world = await started()
@@ -210,12 +210,14 @@ def test_who_is_ahead_of_the_others_waits_apart_and_is_told_nothing_twice() -> N
         first = await open_sse(world, "s")
         read, held = world.streams.read, asyncio.Event()
 
-        async def slow(path: str, at: Offset | From, max_bytes: int | None = None, *, fresh: bool = True) -> Any:
+        async def blocking_read(
+            path: str, at: Offset | From, max_bytes: int | None = None, *, fresh: bool = True
+        ) -> Any:
             if not fresh:
                 await held.wait()
             return await read(path, at, max_bytes, fresh=fresh)
 
-        world.streams.read = slow  # type: ignore[method-assign]
+        world.streams.read = blocking_read  # type: ignore[method-assign]
         await post(world, "s", "two")
         await settle()
         ahead = await open_sse(world, "s")
@@ -227,14 +229,14 @@ def test_who_is_ahead_of_the_others_waits_apart_and_is_told_nothing_twice() -> N
             await post(world, "s", text)
             await settle()
         assert data(first) == data(ahead) == "onetwothreefour"
-        assert (first.pushed, ahead.pushed) == (3, 1), "from the next on they stand together"
+        assert (first.pushed, ahead.pushed) == (3, 1), "the reader should join the group after the next append"
         await gone(world, first, ahead)
 
     simulate(main)
 
 
 def test_who_is_woken_while_others_are_told_is_told_nothing_twice() -> None:
-    """Whoever was not reached yet reads for himself, and must not be told as well."""
+    """Readers that the broadcast has not reached yet read on their own, so it must skip them."""
 
     async def main() -> None:
         world = await started()
@@ -242,7 +244,7 @@ def test_who_is_woken_while_others_are_told_is_told_nothing_twice() -> None:
         readers = [await open_sse(world, "s") for _ in range(3 * fanout.SLICE)]
         (tail,) = world.app.live._fanout.tails.values()
         await post(world, "s", "two")
-        while not readers[0].pushed:  # noqa: ASYNC110  # time is simulated
+        while not readers[0].pushed:  # noqa: ASYNC110  # Time is simulated.
             await asyncio.sleep(0)
         assert not readers[-1].pushed
         tail.disband()
@@ -279,7 +281,7 @@ def test_who_was_told_together_is_kept_alive_from_then_on() -> None:
         await asyncio.sleep(silence * 0.75)
         await post(world, "s", "two")
         await asyncio.sleep(silence * 0.75)
-        assert sse.KEEP_ALIVE not in reader.pieces, "it was told something meanwhile"
+        assert sse.KEEP_ALIVE not in reader.pieces, "the push should have reset the keep-alive timer"
         await asyncio.sleep(silence * 0.5)
         assert reader.pieces[-1] == sse.KEEP_ALIVE
         await gone(world, reader)
@@ -324,7 +326,7 @@ def test_without_the_extension_each_is_sent_what_comes() -> None:
 
 
 def test_whatever_happens_each_has_all_from_where_it_began(seed: int) -> None:
-    """Readers come, leave, stop taking and go on, while appends come, some of them large."""
+    """Readers connect, disconnect, stall and resume during appends, some of which are large."""
 
     async def main() -> None:
         random = Random(seed)
@@ -333,30 +335,30 @@ def test_whatever_happens_each_has_all_from_where_it_began(seed: int) -> None:
         whole, number = "", 0
         readers: list[Exchange] = []
         for _ in range(60):
-            match random.choice(("append", "append", "come", "leave", "stop", "take", "settle", "wait")):
+            match random.choice(("append", "append", "connect", "disconnect", "stall", "resume", "settle", "wait")):
                 case "append":
                     number += 1
                     text = f"{number};" + "x" * random.choice((0, 0, 0, sse.SLICE_BYTES))
                     whole += text
                     await post(world, "s", text)
-                case "come" if len(readers) < 8:
+                case "connect" if len(readers) < 8:
                     reader = await begin(world, f"GET {target('s')}?offset=-1&live=sse")
                     readers.append(reader)
-                case "leave" if readers:
+                case "disconnect" if readers:
                     reader = readers.pop(random.randrange(len(readers)))
                     reader.take()
                     reader.leave()
                     await reader.finish()
                     assert whole.startswith(data(reader))
-                case "stop" if readers:
+                case "stall" if readers:
                     random.choice(readers).full = True
-                case "take" if readers:
+                case "resume" if readers:
                     random.choice(readers).take()
                 case "wait":
                     await asyncio.sleep(random.choice((0.1, 20.0)))
                 case "settle":
                     await settle()
-            readers = [each for each in readers if not each.done]
+            readers = [reader for reader in readers if not reader.done]
         for reader in readers:
             reader.take()
         await settle()

@@ -1,4 +1,4 @@
-"""Appends the short way: the same answers as by the long one, in order, whatever else the connection does."""
+"""Appends on the fast path: the same responses as on the ASGI path, in request order."""
 
 import contextlib
 import logging
@@ -19,7 +19,7 @@ from tests.support.http_stack import http_app
 
 
 class Streams:
-    """Appends wait for the test."""
+    """A stream service whose appends stay pending until the test completes them."""
 
     def __init__(self) -> None:
         self.waiting: list[tuple[Append, Answer]] = []
@@ -32,13 +32,13 @@ class Streams:
         return self.waiting[-1][1]
 
     def read_now(self, path: str, at: Any, max_bytes: int | None = None) -> None:
-        """Nothing is known at once."""
+        """Never serve a read synchronously."""
 
     async def head(self, path: str) -> NotFound:
         return NotFound()
 
     def answer(self, outcome: Outcome | None = None) -> None:
-        """The one that waits longest."""
+        """Complete the oldest pending append."""
         _, answer = self.waiting.pop(0)
         answer.tell(outcome or Appended(Offset(1, 5), closed=False))
 
@@ -50,7 +50,7 @@ class Served(World):
 
 @contextlib.asynccontextmanager
 async def served(origins: frozenset[bytes] | None = None) -> AsyncIterator[Served]:
-    """A gateway that knows the path already: the first request to a path goes the long way."""
+    """Serve an application that has cached the stream path. The first request to a path always uses ASGI."""
     streams, metrics = Streams(), Metrics()
     app = http_app(cast("Any", streams), Limits(), Clock(), metrics)
     async with serving(app, Limits(), origins) as world:
@@ -71,7 +71,7 @@ def post(body: bytes, more: bytes = b"") -> bytes:
 
 
 async def begun(world: Served, request: bytes) -> Client:
-    """A client whose append waits."""
+    """Send an append on a new connection and return the client once the append is pending."""
     client = await world.connect()
     client.send(request)
     await until(lambda: bool(world.streams.waiting))
@@ -139,7 +139,7 @@ async def test_pipelined_appends_have_no_tasks_either() -> None:
             assert world.streams.waiting[0][0].body == b"%d" % number
             world.streams.answer()
         assert [await client.status() for _ in range(5)] == [204] * 5
-        await until(lambda: bool(world.server.state.tasks))  # Its body is not whole.
+        await until(lambda: bool(world.server.state.tasks))  # The last body is incomplete, so it uses ASGI.
         client.send(b"t")
         await until(lambda: bool(world.streams.waiting))
         assert world.streams.waiting[0][0].body == b"last"
@@ -154,7 +154,7 @@ async def test_what_is_refused_behind_an_append_comes_behind_its_answer() -> Non
         (connection,) = (each for each in world.connections if each.busy)
         world.streams.answer()
         assert not connection.busy
-        connection.data_received(b"nonsense\r\n\r\n")  # in the turn that made the answer
+        connection.data_received(b"nonsense\r\n\r\n")  # In the same event loop iteration as the response.
         assert [await client.status() for _ in range(2)] == [204, 400]
 
 
@@ -174,14 +174,14 @@ async def test_who_takes_no_answers_waits_the_long_way_and_is_not_read_from() ->
     async with served() as world:
         client = await world.accepted()
         (connection,) = (each for each in world.connections if each.cycle is None)
-        connection.pause_writing()  # as the transport does when the client takes nothing
+        connection.pause_writing()  # As the transport does when the client stops reading.
         client.send(post(b"1"))
         await until(lambda: bool(world.streams.waiting))
         assert world.server.state.tasks
         world.streams.answer()
         client.send(post(b"2"))
         await until(lambda: connection.flow.read_paused)
-        assert not world.streams.waiting, "the second waits until the first was answered"
+        assert not world.streams.waiting, "the second append must wait for the first response"
         connection.resume_writing()
         await until(lambda: bool(world.streams.waiting))
         world.streams.answer()
@@ -212,17 +212,19 @@ async def test_a_client_that_left_is_not_answered() -> None:
         assert await other.status() == 204
 
 
-@pytest.mark.parametrize("at_once", [True, False])
+@pytest.mark.parametrize("synchronous", [True, False])
 @pytest.mark.parametrize(
     ("error", "status"),
-    [(Overloaded("too much"), 429), (OutcomeUnknown("who knows"), 409), (RuntimeError("a bug"), 500)],
+    [(Overloaded("overloaded"), 429), (OutcomeUnknown("leader lost"), 409), (RuntimeError("a bug"), 500)],
 )
-def test_failures_are_told(error: Exception, status: int, at_once: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_maps_failure_to_status(
+    error: Exception, status: int, synchronous: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     @run
     async def test() -> None:
         async with served() as world:
             client = await world.connect()
-            if at_once:
+            if synchronous:
                 world.streams.refuses = error
                 client.send(post(b"1"))
             else:
@@ -237,17 +239,17 @@ def test_failures_are_told(error: Exception, status: int, at_once: bool, caplog:
 
 
 @pytest.mark.parametrize(
-    ("more", "status"),
+    ("extra_headers", "status"),
     [(b"producer-id: p\r\n", 400), (b"content-type: text/plain\r\n", 400), (b"stream-seq: \r\n", 400)],
 )
-def test_what_breaks_a_rule_is_told_which(more: bytes, status: int) -> None:
+def test_rejects_invalid_headers(extra_headers: bytes, status: int) -> None:
     @run
     async def test() -> None:
         async with served() as world:
             client = await world.connect()
-            client.send(post(b"1", more))
-            found, _, body = await client.response()
-            assert found == status
+            client.send(post(b"1", extra_headers))
+            actual_status, _, body = await client.response()
+            assert actual_status == status
             assert b'"code":"bad_request"' in body
             assert not world.streams.waiting
 

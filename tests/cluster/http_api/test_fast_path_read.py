@@ -1,4 +1,4 @@
-"""Reads the short way: the same answers as by the long one, whether they are known at once or not."""
+"""Reads on the fast path: the same responses as on the ASGI path, whether or not the read has to wait."""
 
 import asyncio
 import contextlib
@@ -29,7 +29,7 @@ def page(*bodies: bytes, json: bool = False, closed: bool = False) -> Page:
 
 
 class Streams:
-    """Answers as a test says: at once, or when it is told to."""
+    """A stream service that returns a preset result, either synchronously or after the test releases it."""
 
     def __init__(self) -> None:
         self.told: Told = page(b"one", b"two")
@@ -62,7 +62,7 @@ class Served(World):
 
 @contextlib.asynccontextmanager
 async def served() -> AsyncIterator[Served]:
-    """A gateway that knows the path already: the first request to a path goes the long way."""
+    """Serve an application that has cached the stream path. The first request to a path always uses ASGI."""
     streams, metrics = Streams(), Metrics()
     app = http_app(cast("Any", streams), Limits(), Clock(), metrics)
     async with serving(app, Limits()) as world:
@@ -113,7 +113,7 @@ async def test_the_answer_is_that_of_the_long_way() -> None:
                     answers = [await answer(clients[0], request), await answer(clients[0], request)]
                     world.streams.knows = False
                     answers += [await answer(clients[1], request), await answer(clients[1], request)]
-                    # A body that comes late goes the long way.
+                    # A request with a delayed body uses the ASGI path.
                     clients[2].send(request[:-2] + b"content-length: 1\r\n\r\n")
                     await until(lambda: bool(world.server.state.tasks))
                     answers.append(await answer(clients[2], b"x"))
@@ -159,24 +159,25 @@ async def test_who_left_is_not_answered() -> None:
         assert (await answer(await world.connect(), get("?offset=now")))[0] == 200
 
 
-@pytest.mark.parametrize("knows", [True, False])
-@pytest.mark.parametrize("given", ["of-a-proxy.7", "a b", "x" * 129, ""])
-def test_a_mistake_is_answered_500_and_logged_by_the_id_of_its_request(
-    knows: bool, given: str, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("synchronous", [True, False])
+@pytest.mark.parametrize("sent_id", ["from-proxy.7", "a b", "x" * 129, ""])
+def test_unexpected_error_returns_500_and_logs_request_id(
+    synchronous: bool, sent_id: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     @run
     async def main() -> None:
         async with served() as world:
-            world.streams.knows, world.streams.told = knows, RuntimeError("ours")
+            world.streams.knows, world.streams.told = synchronous, RuntimeError("a bug")
             client = await world.connect()
-            client.send(get(more=f"x-request-id: {given}\r\n" if given else ""))
+            client.send(get(more=f"x-request-id: {sent_id}\r\n" if sent_id else ""))
             status, headers, _ = await client.response()
             assert status == 500
-            told.append(headers["x-request-id"])
+            request_ids.append(headers["x-request-id"])
 
-    told: list[str] = []
+    request_ids: list[str] = []
     with caplog.at_level(logging.ERROR):
         main()
-    (record,) = (each for each in caplog.records if "a request failed: GET /v1/stream/s" in each.getMessage())
-    assert record.fields == {"request_id": told[0]}  # type: ignore[attr-defined]
-    assert told[0] == given if given == "of-a-proxy.7" else len(told[0]) == 16
+    (record,) = (record for record in caplog.records if record.getMessage() == "HTTP request failed")
+    expected = {"request_id": request_ids[0], "method": "GET", "path": "/v1/stream/s"}
+    assert record.fields == expected  # type: ignore[attr-defined]
+    assert request_ids[0] == sent_id if sent_id == "from-proxy.7" else len(request_ids[0]) == 16

@@ -1,4 +1,4 @@
-"""Strict parsers of header values (PROTOCOL 4.2, 5.1, 5.2); over HTTP they are in ``testdata/headers.http.txt``."""
+"""The strict header parsers (PROTOCOL 4.2, 5.1, 5.2). ``testdata/headers.http.txt`` covers them over HTTP."""
 
 from datetime import UTC, datetime, timedelta, timezone
 
@@ -12,7 +12,7 @@ from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.streams.commands import Producer
 
 LIMITS = Limits()
-MOMENTS = st.datetimes(datetime(1970, 1, 2), datetime(9999, 12, 30))  # noqa: DTZ001 - the zone is drawn apart
+MOMENTS = st.datetimes(datetime(1970, 1, 2), datetime(9999, 12, 30))  # noqa: DTZ001  # The zone is drawn separately.
 ZONES = st.integers(-14 * 60, 14 * 60).map(lambda minutes: timezone(timedelta(minutes=minutes)))
 ASCII = st.binary(max_size=20)
 
@@ -30,7 +30,7 @@ def test_a_ttl_is_that_or_refused(value: bytes) -> None:
     except BadRequest:
         assert not right
     else:
-        assert right, "one way to write each number"
+        assert right, "only the canonical form of a number may be accepted"
 
 
 @pytest.mark.parametrize(
@@ -114,13 +114,13 @@ def test_producer_headers_come_together(missing: bytes) -> None:
     sent = {b"producer-id": b"p", b"producer-epoch": b"0", b"producer-seq": b"0"}
     one = {missing: sent.pop(missing)}
     for some in (sent, one):
-        with pytest.raises(BadRequest, match="come together or not at all"):
+        with pytest.raises(BadRequest, match="must be sent together"):
             h.producer(some, LIMITS)
     assert h.producer({}, LIMITS) is None
 
 
 @pytest.mark.parametrize(
-    ("value", "read"),
+    ("value", "expected"),
     [
         (b"text/plain", "text/plain"),
         (b"  text/plain;charset=utf-8 ", "text/plain;charset=utf-8"),
@@ -129,8 +129,8 @@ def test_producer_headers_come_together(missing: bytes) -> None:
         (b"", None),
     ],
 )
-def test_content_types_are_kept_as_sent(value: bytes, read: str | None) -> None:
-    assert h.content_type({b"content-type": value}, LIMITS) == read
+def test_content_type_is_preserved(value: bytes, expected: str | None) -> None:
+    assert h.content_type({b"content-type": value}, LIMITS) == expected
 
 
 NO_TYPES = [

@@ -1,4 +1,4 @@
-"""Live reads and the leader: when it is asked, and what happens where there is none."""
+"""Live reads and the leader: when they use a read barrier, and what happens without a leader."""
 
 import asyncio
 from typing import Any
@@ -13,7 +13,7 @@ from tests.support.virtual_time_node import World, background_tasks, settle, sim
 
 
 def test_who_is_woken_asks_no_leader_and_who_waited_in_vain_does() -> None:
-    """Asking costs a round trip: what woke a reader is here already. Silence may be that of a node that is cut off."""
+    """A barrier costs a round trip. A woken reader's data is already local, but a timeout may hide a partition."""
 
     async def main() -> None:
         world = await started()
@@ -42,7 +42,7 @@ def test_who_is_woken_asks_no_leader_and_who_waited_in_vain_does() -> None:
 
 
 def test_all_who_wait_are_told_at_once_that_a_stream_is_closed() -> None:
-    """Behind a proxy they are one host, and were slowed down like one client that asks again and again."""
+    """Regression: readers that share a proxy are one host, and were throttled like one client in a polling loop."""
 
     async def main() -> None:
         world = await started()
@@ -56,7 +56,7 @@ def test_all_who_wait_are_told_at_once_that_a_stream_is_closed() -> None:
 
 
 async def watched() -> tuple[World, asyncio.Future[None], Exchange, Exchange]:
-    """A node with its chores, an SSE and a long-poll."""
+    """Start a node with its background tasks, an SSE read and a long-poll."""
     world = await started()
     await put(world, "s", "one")
     jobs = background_tasks(world)
@@ -64,7 +64,7 @@ async def watched() -> tuple[World, asyncio.Future[None], Exchange, Exchange]:
 
 
 def test_a_node_that_is_alone_ends_no_live_reads() -> None:
-    """It leads from its first tick on, and there is no second one that could take note of that."""
+    """A single node is the leader from its first tick, although it has no peer to confirm that."""
 
     async def main() -> None:
         _, chores, stream, poll = await watched()

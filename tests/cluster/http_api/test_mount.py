@@ -1,4 +1,4 @@
-"""The application that others mount: before its node, with it and after it; and requests that are cut off."""
+"""The mounted application before, during and after its node's run, and the cancellation of its requests."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ LIMITS = replace(Limits(), write_timeout_s=5)
 
 
 class Inside:
-    """A node behind a mounted application."""
+    """A mounted application and its node."""
 
     def __init__(self, world: World, mount: MountedApp) -> None:
         self.world, self.mount = world, mount
@@ -112,7 +112,7 @@ def test_what_else_a_server_asks_for() -> None:
     simulate(main)
 
 
-# --- Which stream a request names, whatever the scope has.
+# --- Resolving the stream path from different scopes.
 
 
 @pytest.mark.parametrize(
@@ -121,13 +121,13 @@ def test_what_else_a_server_asks_for() -> None:
         {"raw_path": b"/v1/stream/a%2Fb%20%C3%A9%25", "path": "/v1/stream/a/b \u00e9%"},
         {"raw_path": None, "path": "/v1/stream/a/b \u00e9%"},
         {"path": "/v1/stream/a/b \u00e9%"},
-        # Whoever mounts cuts the path (Starlette before 0.33, and others), and leaves what the client sent as it is.
+        # The host strips the mount point from path but not from raw_path (Starlette before 0.33, and others).
         {"raw_path": b"/app/v1/stream/a%2Fb%20%C3%A9%25", "path": "/v1/stream/a/b \u00e9%", "root_path": "/app"},
         {"raw_path": b"/app/v1/stream/a%2Fb%20%C3%A9%25", "path": "/app/v1/stream/a/b \u00e9%", "root_path": "/app"},
         {"path": "/app/v1/stream/a/b \u00e9%", "root_path": "/app"},
         {"path": "/v1/stream/a/b \u00e9%", "root_path": "/app"},
         {"path": "/sub/v1/stream/a/b \u00e9%", "root_path": "/app/sub"},
-        # Somebody sends it elsewhere, and does not say so in raw_path.
+        # Middleware rewrites path without updating raw_path.
         {"raw_path": b"/old/place", "path": "/v1/stream/a/b \u00e9%"},
         {"raw_path": b"/v1/stream/a%2Fb%20%C3%A9%25?offset=-1", "path": "/v1/stream/a/b \u00e9%"},
     ],
@@ -166,7 +166,7 @@ def test_a_path_that_is_no_text_is_refused() -> None:
     simulate(main)
 
 
-# --- The end.
+# --- Shutdown.
 
 
 def test_who_is_inside_is_waited_for_and_nobody_comes_in_meanwhile() -> None:
@@ -208,7 +208,7 @@ def test_what_does_not_come_to_its_end_is_told_what_is_known() -> None:
             ]
             assert writes[1].header(b"producer-expected-seq") == b"7"
             assert code(poll) == (503, "unavailable")
-            assert not tail.ended, "its connection is to be closed, and its client to come back"
+            assert not tail.ended, "the response must stay incomplete, so that the client reconnects"
             it.world.disk.release()
 
     simulate(main)

@@ -1,4 +1,4 @@
-"""Which stream a URL names: properties; the rules one by one are in ``testdata/paths.http.txt``."""
+"""Property tests of URL path decoding. ``testdata/paths.http.txt`` covers the individual rules."""
 
 from urllib.parse import quote, unquote_to_bytes
 
@@ -34,13 +34,13 @@ def test_any_bytes_name_one_clean_path_or_none(raw: bytes) -> None:
     assert not {"", ".", ".."} & set(segments)
     assert segments[0] != "__ds"
     assert path.isprintable() or all(ord(char) >= 32 for char in path)
-    assert stream_path(quote(path, safe="").encode(), 30) == path, "the path names itself"
+    assert stream_path(quote(path, safe="").encode(), 30) == path, "the decoded path must round-trip"
 
 
 @given(PATH, st.sampled_from([".", "..", ""]), st.integers(0, 3))
-def test_no_segment_climbs_or_is_empty(path: str, bad: str, place: int) -> None:
+def test_rejects_dot_and_empty_segments(path: str, bad: str, index: int) -> None:
     segments = path.split("/")
-    segments.insert(min(place, len(segments)), bad)
+    segments.insert(min(index, len(segments)), bad)
     for safe in ("/", ""):
         encoded = quote("/".join(segments), safe=safe).replace(".", "%2E" if safe else ".")
         with pytest.raises(BadRequest):
@@ -62,7 +62,7 @@ def test_the_source_must_be_a_stream_of_this_server(value: bytes) -> None:
     assert refused.value.field == "Stream-Forked-From"
 
 
-# --- Where the application is mounted.
+# --- Mount points.
 
 EVERYTHING, AS_IS = "", "/"
 
@@ -78,7 +78,7 @@ def test_a_mount_is_found_however_much_of_it_is_left_and_however_it_is_encoded(
     mount, rest = divide(left.encode() + target, root.encode(), (PREFIX,))
     assert rest == target
     assert unquote_to_bytes(mount) == root.encode()
-    assert mount.endswith(left.encode()), "clients are told what they asked for"
+    assert mount.endswith(left.encode()), "the mount point must keep the client's encoding"
     assert source_path(left.encode() + target, [b"/else", root.encode()], 10_000) == path
 
 
@@ -92,13 +92,13 @@ def test_a_mount_is_found_however_much_of_it_is_left_and_however_it_is_encoded(
         (b"/api/", b"/api", b"/api", b"/"),
         (b"/apiv1/stream/s", b"/api", b"/api", b"/apiv1/stream/s"),
         (b"/api/other", b"/api", b"/api", b"/api/other"),
-        # A mount that is called like what is below it.
+        # A mount point that equals the stream prefix.
         (b"/v1/stream/v1/stream/s", b"/v1/stream", b"/v1/stream", b"/v1/stream/s"),
         (b"/v1/stream/s", b"/v1/stream", b"/v1/stream", b"/v1/stream/s"),
-        # Behind a proxy that takes /api away, in a framework that is told of it and mounts at /streams.
+        # A proxy strips /api. The framework has /api as its root path and mounts the application at /streams.
         (b"/streams/v1/stream/s", b"/api/streams", b"/api/streams", b"/v1/stream/s"),
         (b"/str%65ams/v1/stream/s", b"/a b/streams", b"/a%20b/str%65ams", b"/v1/stream/s"),
-        # uvicorn --root-path with an escape: not as ASGI says, and as it is in the path.
+        # uvicorn --root-path with an escape: root_path stays percent-encoded, contrary to the ASGI specification.
         (b"/a%20b/v1/stream/s", b"/a%20b", b"/a%20b", b"/v1/stream/s"),
         (b"/100%25/v1/stream/s", b"/100%", b"/100%25", b"/v1/stream/s"),
         (b"/%zz/v1/stream/s", b"/%", b"/%25", b"/%zz/v1/stream/s"),

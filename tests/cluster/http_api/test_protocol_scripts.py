@@ -1,15 +1,21 @@
-r"""The protocol as requests and responses, over a real node in memory with simulated time.
+"""Data-driven protocol tests: HTTP requests and responses against a real in-memory node with simulated time.
 
-A command is a whole request: its first line is the command's, the rest stands below. Other commands:
+A command named after an HTTP method is a request. The command line is the request line, and the headers and body follow
+it. The other commands are:
 
-- ``begin NAME``, below it a request: starts it, and prints what it sent so far; ``more NAME``: what it sent since;
-- ``together``, below it requests divided by ``===``: they reach the node in one turn;
-- ``leave NAME``: its client goes away; ``wait SECONDS``: time passes;
-- ``clock SECONDS``: the wall clock jumps; ``mount PREFIX``: the application is mounted there; ``public URL``;
-- ``limit NAME NUMBER``: a node with this limit, empty; ``drain``;
-- ``trim PATH POSITION``: what retention does to a stream.
+- ``begin NAME``, followed by a request: start the request and print its response so far.
+- ``more NAME``: print the output of that request since the last time.
+- ``leave NAME``: disconnect that request's client.
+- ``together``, followed by requests separated by ``===``: deliver them to the node in the same step.
+- ``wait SECONDS``: advance time.
+- ``clock SECONDS``: make the wall clock jump.
+- ``mount PREFIX``: mount the application at this prefix.
+- ``public URL``: set the public URL.
+- ``limit NAME NUMBER``: replace the node with an empty one that has this limit.
+- ``drain``: drain the application.
+- ``trim PATH POSITION``: trim a stream, as retention does.
 
-Offsets are as they are on the wire. Headers that every response has are checked, not shown.
+Offsets are printed as on the wire. The headers common to all responses are checked but not printed.
 """
 
 import asyncio
@@ -39,7 +45,7 @@ def build_app(world: World, public_url: str | None = None) -> GatewayApp:
 
 
 class Client:
-    """Runs one command at a time on the loop; the node lives as long as the script."""
+    """Runs the commands of one script, one at a time, against a node that lasts for the whole script."""
 
     def __init__(self, runner: asyncio.Runner, start: Callable[[Limits], Awaitable[World]]) -> None:
         self._runner = runner
@@ -80,25 +86,25 @@ class Client:
         exchange.begin(self._world.app, self._root)
         await settle()
         self._begun[name] = (exchange, len(exchange.pieces))
-        shown = asgi.shown(exchange) if exchange.status else "waits"
+        shown = asgi.shown(exchange) if exchange.status else "pending"
         return shown + "\nended" * exchange.done
 
     async def do_more(self, command: Command) -> str:
-        """Each piece that was sent since, divided by ``===``; whether it ended."""
+        """Return the body chunks sent since the last call, separated by ``===``, and whether the response ended."""
         name = command.word()
         await settle()
         exchange, seen = self._begun[name]
         self._begun[name] = (exchange, len(exchange.pieces))
         if exchange.header(b"content-type") != b"text/event-stream":
-            return asgi.shown(exchange) if exchange.ended else "ended" if exchange.done else "waits"
+            return asgi.shown(exchange) if exchange.ended else "ended" if exchange.done else "pending"
         pieces = [piece.decode().removesuffix("\n\n") for piece in exchange.pieces[seen:] if piece]
-        return "\n".join(["\n===\n".join(pieces), "ended" if exchange.done else "goes on"]).lstrip()
+        return "\n".join(["\n===\n".join(pieces), "ended" if exchange.done else "still open"]).lstrip()
 
     async def do_leave(self, command: Command) -> str:
         exchange, _ = self._begun[command.word()]
         exchange.leave()
         await settle()
-        return "ended" if exchange.done else "goes on"
+        return "ended" if exchange.done else "still open"
 
     async def do_wait(self, command: Command) -> str:
         await asyncio.sleep(float(command.word()))
@@ -134,7 +140,7 @@ class Client:
         return ""
 
     def end(self) -> None:
-        """Nobody waits any more, and nothing is counted as open."""
+        """Disconnect all clients and assert that no live read remains open."""
         for exchange, _ in self._begun.values():
             exchange.leave()
         self._runner.run(settle())
@@ -151,7 +157,7 @@ def test_http(path: Path, rewrite: bool) -> None:
 
 
 def test_the_cursor_of_an_sse_read_keeps_to_the_clock() -> None:
-    """Readers of one stream come back with one cursor, so that caches can collapse them (PROTOCOL 10.1)."""
+    """Readers of one stream reconnect with the same cursor, so caches can collapse their requests (PROTOCOL 10.1)."""
 
     async def main() -> None:
         world = await started()

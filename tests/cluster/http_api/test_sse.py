@@ -1,4 +1,4 @@
-"""Server-sent events, read back by a parser written from the WHATWG specification (HTML 9.2.5, 9.2.6)."""
+"""SSE encoding, checked with a parser that follows the WHATWG specification (HTML 9.2.5, 9.2.6)."""
 
 import base64
 import json
@@ -24,7 +24,7 @@ NEXT = Offset(1, 3)
 
 
 def parse(stream: bytes) -> list[tuple[str, str]]:
-    """The events of a whole event stream, as type and data."""
+    """Parse a complete event stream into (type, data) pairs."""
     text = stream.decode(errors="replace").removeprefix("\ufeff")
     events, kind, data = [], "", ""
     for line in re.split("\r\n|\r|\n", text):

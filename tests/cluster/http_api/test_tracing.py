@@ -1,4 +1,4 @@
-"""Requests as spans: one each, whichever way it goes, in the trace of whoever asks."""
+"""Request tracing: one span per request on both the fast path and the ASGI path, in the caller's trace."""
 
 import contextlib
 from collections.abc import AsyncIterator, Sequence
@@ -41,7 +41,7 @@ async def test_both_ways_of_an_append_are_one_span_each() -> None:
     async with served(kept) as (world, streams, client):
         await append(streams, client)
         assert world.server.state.total_requests == 1
-        await append(streams, client, PARENT)  # This path is known now: it has no task.
+        await append(streams, client, PARENT)  # The stream path is cached now, so this uses the fast path.
     assert kept.names == [f"POST {ROUTE}"] * 2
     first, second = kept.all
     assert first.parent is None
@@ -72,8 +72,8 @@ async def test_a_mistake_is_in_the_span_and_a_query_is_not() -> None:
     kept = Kept()
     async with served(kept) as (world, streams, client):
         await append(streams, client)
-        streams.refuses = RuntimeError("ours")
-        for path in (b"/s?token=hidden HTTP", b"/new?token=hidden HTTP"):  # the short way, and the long one
+        streams.refuses = RuntimeError("a bug")
+        for path in (b"/s?token=hidden HTTP", b"/new?token=hidden HTTP"):  # The fast path, then the ASGI path.
             other = await world.connect()
             other.send(post(b"x").replace(b"/s HTTP", path))
             assert await other.status() == 500

@@ -1,4 +1,4 @@
-"""A server on loopback for the tests of ``http_server.server``: raw clients, and time that the test moves."""
+"""A loopback ``HttpServer`` for tests, with raw TCP clients and a manual clock."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ GET = b"GET /v1/stream/x HTTP/1.1\r\nhost: a\r\n\r\n"
 
 
 class Clock:
-    """Moves when told."""
+    """A clock that advances only when the test changes it."""
 
     def __init__(self) -> None:
         self.ms = 1_000_000
@@ -33,7 +33,7 @@ class Clock:
 
 
 class Client:
-    """One raw connection."""
+    """A raw TCP connection to the server."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -62,7 +62,7 @@ class Client:
         return await self.status()
 
     async def ended(self) -> bytes:
-        """What comes until the server closes."""
+        """Read until the server closes the connection, and return the data."""
         with contextlib.suppress(ConnectionResetError):
             return await self.reader.read()
         return b""
@@ -82,7 +82,7 @@ class World:
         return client
 
     async def accepted(self) -> Client:
-        """Connect, and return when the server has taken the connection."""
+        """Connect and wait until the server has accepted the connection."""
         before = self.server.connections
         client = await self.connect()
         await until(lambda: self.server.connections > before)
@@ -98,8 +98,8 @@ class World:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Let the loop turn until ``condition`` holds; the test's own time limit ends it otherwise."""
-    while not condition():  # noqa: ASYNC110  # what is waited for happens in the server, which sets no event
+    """Run the event loop until ``condition`` holds. Only the test's timeout limits the wait."""
+    while not condition():  # noqa: ASYNC110  # The server has no event to wait for.
         await asyncio.sleep(0)
 
 
@@ -118,7 +118,7 @@ async def serving(app: Any, limits: Limits = SMALL, origins: frozenset[bytes] | 
 
 
 def run(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
-    """Run an async test on the loop that the node uses, for at most 10 s."""
+    """Run an async test on uvloop, as the node does, with a timeout of 10 seconds."""
 
     def wrapper() -> None:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -129,7 +129,7 @@ def run(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
 
 
 async def read_all(receive: Callable[[], Awaitable[dict[str, Any]]]) -> bytes | None:
-    """The whole body; None when the client left or sent nonsense."""
+    """Return the whole request body, or None if the client disconnected or the body is malformed."""
     body = b""
     while True:
         message = await receive()
@@ -148,7 +148,7 @@ async def echo(scope: Any, receive: Any, send: Any) -> None:
 
 
 class Gate:
-    """An application that answers when the test lets it; notes who disconnected."""
+    """An application that responds only after the test sets ``open``. It records the clients that disconnect."""
 
     def __init__(self) -> None:
         self.arrived = 0

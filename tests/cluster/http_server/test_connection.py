@@ -1,4 +1,4 @@
-"""What is left of a connection."""
+"""A closed connection must not be retained in memory."""
 
 import gc
 
@@ -19,7 +19,7 @@ REQUESTS = {
 
 @pytest.mark.parametrize("request_", REQUESTS.values(), ids=REQUESTS)
 def test_a_connection_that_ended_is_forgotten_at_once(request_: bytes) -> None:
-    """In a circle it stays until garbage is collected, which a node does seldom."""
+    """In a reference cycle, it would stay until the next garbage collection, which a node runs rarely."""
 
     @run
     async def test() -> None:

@@ -1,4 +1,4 @@
-"""How long a connection lasts: early answers arrive, and offers to change protocol change nothing."""
+"""Connection reuse and closing: early responses reach the client, and upgrade offers have no effect."""
 
 import contextlib
 import http.client
@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.common.limits import MIB, Limits
+from durable_streams_cluster.http_api.fast_path import FastRequest
 from durable_streams_cluster.server.embedded import EmbeddedNode
 from tests.cluster.http_api.test_fast_path_read import served
 from tests.cluster.http_server.harness import run, serving
@@ -23,7 +24,7 @@ def posted(port: int, size: int, headers: Mapping[str, str]) -> int:
 
 @run
 async def test_who_asked_to_close_gets_an_answer_that_comes_before_the_body_ends() -> None:
-    """The connection was closed at once: what was still being sent met a reset, which overtook the answer."""
+    """Regression: the server closed at once, and the reset caused by the remaining body overtook the response."""
     async with EmbeddedNode(None) as node, serving(node.asgi, Limits()) as world:
         for size, answer in ((17 * MIB, 413), (3 * MIB, 404)):
             for headers in ({}, {"connection": "close"}):
@@ -32,7 +33,7 @@ async def test_who_asked_to_close_gets_an_answer_that_comes_before_the_body_ends
 
 @run
 async def test_who_waits_to_be_asked_for_the_body_and_is_refused_is_asked_for_nothing_more() -> None:
-    """Some send the next request then, which was taken for the body."""
+    """Regression: some clients send their next request instead of the body, and it was parsed as the body."""
     async with EmbeddedNode(None) as node, serving(node.asgi, Limits()) as world:
         client = await world.connect()
         client.send(
@@ -44,9 +45,9 @@ async def test_who_waits_to_be_asked_for_the_body_and_is_refused_is_asked_for_no
 
 
 class Echo:
-    """Answers with the token that came."""
+    """A fast-path application that responds with the request's Authorization header."""
 
-    def begin(self, request: Any) -> bool:
+    def begin(self, request: FastRequest) -> bool:
         who = dict(request.scope["headers"])[b"authorization"]
         request.answer(200, [(b"content-length", b"%d" % len(who))], who)
         return True
@@ -57,7 +58,7 @@ class Echo:
 
 @run
 async def test_a_head_that_was_read_without_an_offer_to_upgrade_is_not_remembered_as_another_one() -> None:
-    """The second of two in one read was, and was taken for the first one, token and all, when it came again."""
+    """Regression: the second of two heads in one read was cached as the first, and later got the first one's token."""
     async with serving(Echo(), Limits()) as world:
         client = await world.connect()
         first = b"GET /v1/stream/x HTTP/1.1\r\nhost: a\r\nauthorization: Bearer A\r\n\r\n"
@@ -69,7 +70,7 @@ async def test_a_head_that_was_read_without_an_offer_to_upgrade_is_not_remembere
 
 
 def test_very_many_offers_to_upgrade_in_one_read_are_refused(caplog: pytest.LogCaptureFixture) -> None:
-    """Each was read within the one before, until Python allowed no more."""
+    """Regression: each offer was parsed recursively, until Python's recursion limit was reached."""
 
     @run
     async def test() -> None:

@@ -1,4 +1,4 @@
-"""How the HTTP server starts and drains, over real sockets."""
+"""Start and drain of the HTTP server, over real sockets."""
 
 import asyncio
 import socket
@@ -82,7 +82,7 @@ async def test_drain_closes_idle_connections_and_finishes_the_rest() -> None:
 
 @run
 async def test_drain_answers_requests_that_were_under_way_to_an_idle_connection() -> None:
-    """It had been told nothing: a connection closed in its face is an append of unknown outcome."""
+    """The client does not know about the drain. Closing at once would leave its append with an unknown outcome."""
     async with serving(echo) as world:
         idle = await world.accepted()
         draining = asyncio.ensure_future(world.server.drain(10))
@@ -98,7 +98,7 @@ async def test_drain_answers_requests_that_were_under_way_to_an_idle_connection(
 
 @run
 async def test_drain_answers_who_comes_back_after_an_answer_that_had_begun() -> None:
-    """The head of a live read left long ago, and did not say that its connection ends: the reader uses it again."""
+    """A live read's head was sent before the drain, without ``connection: close``, so the client reuses it."""
     ending = asyncio.Event()
 
     async def live(scope: Any, receive: Any, send: Any) -> None:
@@ -124,11 +124,11 @@ async def test_drain_answers_who_comes_back_after_an_answer_that_had_begun() -> 
 
 @run
 async def test_drain_serves_connections_that_the_kernel_had_made_already() -> None:
-    """A listener that is closed resets what waits in its backlog, with the requests that came along."""
+    """Closing a listener resets the connections in its backlog, along with the requests already sent on them."""
     async with serving(echo) as world:
         sockets = [socket.create_connection(("127.0.0.1", world.server.port)) for _ in range(3)]
         for each in sockets:
-            each.sendall(GET)  # the loop had no turn: nothing is accepted yet
+            each.sendall(GET)  # The event loop has not run, so nothing is accepted yet.
         assert await world.server.drain(10)
         for each in sockets:
             with each:

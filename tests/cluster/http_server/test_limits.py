@@ -1,4 +1,4 @@
-"""The HTTP server's bounds over real sockets: sizes, times, slow readers, how many."""
+"""The HTTP server's limits, over real sockets: sizes, timeouts, slow readers and connection count."""
 
 import asyncio
 import socket
@@ -99,7 +99,7 @@ async def test_trailers_are_no_headers_and_have_an_end() -> None:
         assert len(seen) == 1
 
 
-# --- Time.
+# --- Timeouts.
 
 
 @run
@@ -125,7 +125,7 @@ async def test_half_a_head_gets_408_however_it_trickles() -> None:
 
 
 def received(world: World) -> int:
-    """How many of the pieces that the test above sends were read by the server; all, when it has refused more."""
+    """Return how many pieces of the trickled head the server has read, or all 11 if it rejected the connection."""
     return max(((one.unparsed - 10) // 6 for one in world.connections), default=11)
 
 
@@ -158,7 +158,7 @@ async def test_an_early_answer_reaches_a_client_that_still_sends() -> None:
         assert await client.status() == 413
         await client.writer.drain()
         assert await client.get() == 413
-        # What never ends is cut: by its size, and by the clock.
+        # A body that never ends is aborted by the size limit or by the timeout.
         client.send(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9000000\r\n\r\n" + bytes(1_500_000))
         await client.ended()
         slow = await world.connect()
@@ -169,11 +169,11 @@ async def test_an_early_answer_reaches_a_client_that_still_sends() -> None:
         assert world.server.refused == {"413": 1, "408": 1}
 
 
-# --- Readers that do not read.
+# --- Slow readers.
 
 
 class Flood:
-    """Sends for ever; counts what ``send`` let through."""
+    """An application that sends until the client disconnects, and counts its completed ``send`` calls."""
 
     def __init__(self) -> None:
         self.sent = 0
@@ -198,7 +198,7 @@ async def test_a_slow_reader_holds_the_application_back_and_is_cut() -> None:
     flood = Flood()
     loop = asyncio.get_running_loop()
     async with serving(flood) as world:
-        # Not a stream: asyncio's would read ahead of us.
+        # Use a raw socket, because an asyncio stream would read ahead.
         with socket.socket() as client:
             client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             client.connect(("127.0.0.1", world.server.port))
@@ -207,7 +207,7 @@ async def test_a_slow_reader_holds_the_application_back_and_is_cut() -> None:
             await stuck(world)
             (one,) = world.connections
             assert one.transport.get_write_buffer_size() < 65536 + 100
-            assert flood.sent < 10, "the kernel took megabytes for a client that reads nothing"
+            assert flood.sent < 10, "the kernel buffered megabytes for a client that reads nothing"
             world.pass_time(29)
             held = flood.sent
             while flood.sent < held + 10:
@@ -221,7 +221,7 @@ async def test_a_slow_reader_holds_the_application_back_and_is_cut() -> None:
 
 
 async def stuck(world: World) -> None:
-    """Return when output has stopped for good: the kernel's buffers may still grow at first."""
+    """Wait until writing stays paused. The kernel's buffers may still grow after the first pause."""
     turns = 0
     while turns < 100:
         await asyncio.sleep(0)
@@ -241,7 +241,7 @@ async def test_tells_an_application_whose_client_left_even_behind_a_pipelined_on
         assert gate.arrived == 1
 
 
-# --- How many.
+# --- Connection count.
 
 
 @run
@@ -273,7 +273,7 @@ async def test_refused_connections_that_stay_are_cut() -> None:
 
 @run
 async def test_a_connection_refused_in_the_middle_of_a_body_is_cut_like_any_other() -> None:
-    """It once counted as busy with the request whose body broke, and stayed for as long as the client liked."""
+    """Regression: it counted as busy with the malformed request, so the client could keep it open indefinitely."""
     async with serving(echo) as world:
         client = await world.connect()
         client.send(b"POST /v1/stream/x HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\nnonsense")
@@ -290,13 +290,13 @@ async def test_a_connection_refused_in_the_middle_of_a_body_is_cut_like_any_othe
         b"HEAD /v1/stream/x HTTP/1.1\r\nhost: a\r\nx\r\n\r\n",
         b"HEAD /v1/stream/x HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\nnonsense\r\n",
     ],
-    ids=["no host", "a broken header", "a broken body"],
+    ids=["no host", "malformed header", "malformed body"],
 )
 def test_a_refused_head_gets_no_content(sent: bytes) -> None:
-    """The content would be taken for the beginning of the next response."""
+    """The client would parse a body as the start of the next response."""
 
     @run
-    async def refused() -> None:
+    async def test() -> None:
         async with serving(echo) as world:
             for before in (b"", GET):
                 client = await world.connect()
@@ -308,7 +308,7 @@ def test_a_refused_head_gets_no_content(sent: bytes) -> None:
                 assert head.startswith(b"HTTP/1.1 400 ")
                 assert content == b""
 
-    refused()
+    test()
 
 
 @run

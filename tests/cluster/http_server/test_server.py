@@ -1,4 +1,4 @@
-"""The HTTP server over real sockets: what it answers, to good requests and to nonsense."""
+"""The HTTP server's responses to valid and malformed requests, over real sockets."""
 
 import json
 from typing import Any
@@ -8,7 +8,7 @@ import pytest
 from durable_streams_cluster.http_api.headers import COMMON
 from tests.cluster.http_server.harness import GET, Gate, echo, read_all, run, serving, until
 
-# --- Requests as they should be.
+# --- Valid requests.
 
 
 @run
@@ -73,7 +73,7 @@ def test_reads_every_form_of_target(target: bytes, path: str) -> None:
 
 @pytest.mark.parametrize("split", [False, True])
 def test_an_offer_to_upgrade_loses_no_body(split: bool) -> None:
-    """Java's client offers h2c on its first request, also when that is a POST."""
+    """Java's client offers h2c on its first request, even if that is a POST."""
 
     @run
     async def test() -> None:
@@ -141,8 +141,8 @@ async def test_white_space_around_a_header_value_is_no_part_of_it() -> None:
         (b"1.0", [b"a/b"], 400),
     ],
 )
-@pytest.mark.parametrize("more", [b"", b"upgrade: h2c\r\nconnection: upgrade\r\n"])
-def test_a_request_has_one_host_that_is_one(version: bytes, hosts: list[bytes], status: int, more: bytes) -> None:
+@pytest.mark.parametrize("extra", [b"", b"upgrade: h2c\r\nconnection: upgrade\r\n"])
+def test_requires_exactly_one_valid_host(version: bytes, hosts: list[bytes], status: int, extra: bytes) -> None:
     @run
     async def test() -> None:
         async with serving(echo) as world:
@@ -150,7 +150,7 @@ def test_a_request_has_one_host_that_is_one(version: bytes, hosts: list[bytes], 
             for after_a_good_one in (False, True):
                 client = await world.connect()
                 assert not after_a_good_one or await client.get() == 200
-                client.send(b"GET / HTTP/%s\r\n%s%s\r\n" % (version, lines, more))
+                client.send(b"GET / HTTP/%s\r\n%s%s\r\n" % (version, lines, extra))
                 assert await client.status() == status
 
     test()
@@ -165,7 +165,7 @@ async def test_a_host_in_the_trailers_is_none() -> None:
             assert await client.status() == 200
 
 
-# --- Nonsense.
+# --- Malformed requests.
 
 
 @pytest.mark.parametrize(
@@ -187,10 +187,10 @@ def test_refuses_what_is_no_request(sent: bytes, status: int) -> None:
         async with serving(echo) as world:
             client = await world.connect()
             client.send(sent)
-            answer, headers, body = await client.response()
-            assert answer == status
+            actual_status, headers, body = await client.response()
+            assert actual_status == status
             assert headers["connection"] == "close"
-            # Without these a script in a browser sees a network error.
+            # Without the CORS headers, a browser script would only see a network error.
             assert {name: headers.get(name.decode()) for name, _ in COMMON} == {n: v.decode() for n, v in COMMON}
             assert (headers["content-type"], headers["cache-control"]) == ("application/json", "no-store")
             assert json.loads(body)["error"].keys() == {"code", "message"}
@@ -268,11 +268,11 @@ async def test_nonsense_behind_a_request_leaves_its_answer_alone() -> None:
         assert await client.ended() == b""
 
 
-# --- Applications that fail.
+# --- Application errors.
 
 
 @pytest.mark.parametrize(
-    ("headers", "body", "answer"),
+    ("headers", "body", "status_line"),
     [
         ([(b"x", b"a\r\nset-cookie: b")], b"", b"HTTP/1.1 500"),
         ([(b"x", b"a\x00")], b"", b"HTTP/1.1 500"),
@@ -282,7 +282,7 @@ async def test_nonsense_behind_a_request_leaves_its_answer_alone() -> None:
     ],
 )
 def test_a_wrong_answer_is_a_500(
-    headers: list[tuple[bytes, bytes]], body: bytes, answer: bytes, caplog: pytest.LogCaptureFixture
+    headers: list[tuple[bytes, bytes]], body: bytes, status_line: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": headers})
@@ -293,10 +293,10 @@ def test_a_wrong_answer_is_a_500(
         async with serving(app) as world:
             client = await world.connect()
             client.send(GET)
-            assert (await client.ended()).startswith(answer)
+            assert (await client.ended()).startswith(status_line)
 
     test()
-    assert "a request failed" in caplog.text
+    assert "HTTP request failed" in caplog.text
 
 
 @run

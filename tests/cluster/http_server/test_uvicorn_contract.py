@@ -1,7 +1,7 @@
-"""What ``http_server.connection`` and ``http_server.cycle`` take from uvicorn, held still.
+"""Pins the uvicorn internals that ``http_server.connection`` and ``http_server.cycle`` depend on.
 
-A failure here means that the pinned server changed under our overrides. Read the difference of the named method, carry
-over what matters (a fix, a new attribute), then put the new digest into the table.
+A failure means that a uvicorn upgrade changed a method that we override or rely on. Review the diff of that method,
+port what matters (a fix, a new attribute), and then update its digest in the table.
 """
 
 import ast
@@ -22,7 +22,7 @@ from uvicorn.server import ServerState
 from durable_streams_cluster.http_server.connection import Connection
 from durable_streams_cluster.http_server.cycle import JOIN_BYTES, Exchange, ResponseState
 
-# Methods of uvicorn that ours replace, extend or count on; the digest is of their source text.
+# The uvicorn methods that we replace, extend or rely on, with a digest of their source text.
 UPSTREAM: dict[type, dict[str, str]] = {
     HttpToolsProtocol: {
         "__init__": "4f0899941034",
@@ -61,7 +61,7 @@ UPSTREAM: dict[type, dict[str, str]] = {
         "__init__": "8daf3a9b4e4e",
     },
 }
-# Theirs, that ours leave alone and never reach: WebSockets, and the keep-alive timer of each connection.
+# uvicorn methods that our code never reaches: WebSockets and the per-connection keep-alive timer.
 UNUSED = {
     "_get_upgrade",
     "_should_upgrade",
@@ -96,7 +96,7 @@ def test_overrides_keep_the_signature(ours: type, theirs: type) -> None:
         mine, other = (list(inspect.signature(vars(owner)[name]).parameters) for owner in (ours, theirs))
         assert mine == other, name
     for name in set(methods(ours)) - overridden:
-        assert not name.startswith("on_"), f"{name}: no callback of the parser has this name"
+        assert not name.startswith("on_"), f"{name} looks like a parser callback but overrides none"
 
 
 def test_exchange_has_every_attribute_that_inherited_methods_read() -> None:
@@ -114,20 +114,20 @@ def test_exchange_has_every_attribute_that_inherited_methods_read() -> None:
 
 
 class Wire(asyncio.Transport):
-    """Notes each write."""
+    """A transport that records each write."""
 
     def __init__(self) -> None:
         super().__init__()
         self.writes: list[bytes] = []
         self.full: Callable[[], None] = lambda: None
-        """Called after each write: the client takes no more."""
+        """Called after each write, so that a test can simulate a full buffer."""
 
     def write(self, data: Any) -> None:
         self.writes.append(bytes(data))
         self.full()
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
-        """Asyncio's would join them, and uvloop's does not."""
+        """Record the buffers separately. asyncio would join them, but uvloop does not."""
         self.writes += map(bytes, list_of_data)
 
     def close(self) -> None:
@@ -152,7 +152,7 @@ BODY = {"type": "http.response.body"}
             "GET",
             [START | {"headers": [(b"content-length", b"2")]}, BODY | {"body": b"hi"}],
             [b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi"],
-            id="head and body leave together",
+            id="head and body in one write",
         ),
         pytest.param("GET", [START | {"status": 204}, BODY], [b"HTTP/1.1 204 No Content\r\n\r\n"], id="no body"),
         pytest.param(
@@ -165,7 +165,7 @@ BODY = {"type": "http.response.body"}
             "GET",
             [START | {"status": 304, "headers": [(b"content-length", b"2")]}, BODY],
             [b"HTTP/1.1 304 Not Modified\r\ncontent-length: 2\r\n\r\n"],
-            id="304 may say a length and has no body",
+            id="304 may have a content-length but no body",
         ),
         pytest.param(
             "GET",
@@ -181,7 +181,7 @@ BODY = {"type": "http.response.body"}
                 b"5\r\nevent\r\n",
                 b"4\r\nlast\r\n0\r\n\r\n",
             ],
-            id="one write an event, and an empty one lets the head go",
+            id="one write per chunk; an empty chunk flushes the head",
         ),
         pytest.param(
             "GET",
@@ -191,13 +191,13 @@ BODY = {"type": "http.response.body"}
                 b"x" * (JOIN_BYTES + 1),
                 b"\r\n0\r\n\r\n",
             ],
-            id="a large piece is not copied",
+            id="large chunk is not copied",
         ),
         pytest.param(
             "GET",
             [START | {"headers": [(b"connection", b"close"), (b"content-length", b"0")]}, BODY],
             [b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n", b"<close>"],
-            id="the application closes",
+            id="application closes the connection",
         ),
     ],
 )
@@ -215,14 +215,14 @@ def test_what_is_written(method: str, messages: list[Any], writes: list[bytes]) 
 
 
 def test_a_piece_that_is_not_taken_is_held_by_the_transport_alone() -> None:
-    class Piece(dict[str, Any]):
-        """A message that can be watched."""
+    class WeakrefableMessage(dict[str, Any]):
+        """A message that supports weak references."""
 
     async def play() -> None:
         wire = Wire()
         one = exchange(wire)
         await one.send(cast("Any", START))
-        piece = Piece(BODY, body=b"event", more_body=True)
+        piece = WeakrefableMessage(BODY, body=b"event", more_body=True)
         watched = weakref.ref(piece)
         wire.full = one.flow.pause_writing
         pieces = [piece]

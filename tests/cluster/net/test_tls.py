@@ -34,7 +34,7 @@ async def app(scope: dict[str, Any], _: Any, send: Any) -> None:
 
 @asynccontextmanager
 async def serving(certificates: Certificates, limits: Limits | None = None) -> AsyncIterator[HttpServer]:
-    server = http_server(app, "127.0.0.1", 0, limits or Limits(), secured=certificates)
+    server = http_server(app, "127.0.0.1", 0, limits or Limits(), tls=certificates)
     await server.start()
     try:
         yield server
