@@ -1,7 +1,7 @@
-"""What backups are made from: a copy of the store as of one moment, whose files who asks for them is sent.
+"""Store checkpoints for backups: point-in-time copies whose files are streamed to the client.
 
-Table files never change, so the copy shares them with the store, and takes next to no time and room. It keeps them from
-being freed, though, until the call ends.
+SST files are immutable, so a checkpoint shares them with the live store and needs almost no time or disk space.
+However, their space cannot be reclaimed until the call ends.
 """
 
 import asyncio
@@ -23,14 +23,14 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest, CheckpointRequest, CheckpointResponse
 
 PIECE_BYTES = 256 * KIB
-"""Larger ones take the node more time, not less (measured: 9 ms a MiB in pieces of 1 MiB, 5 in these)."""
+"""Larger chunks cost the node more time: measured at 9 ms per MiB with 1 MiB chunks, and 5 ms with these."""
 MARKED_BYTES = 4096
-"""From the end of a table file, where RocksDB says which file of which store it is."""
-SILENCE_S = 600.0
-"""Whoever takes nothing for so long has gone: a file may be on its way to a bucket far away."""
+"""Size of the tail of an SST file that is hashed for its content ID. RocksDB stores the file's unique ID there."""
+IDLE_TIMEOUT_S = 600.0
+"""Time after which an idle client is considered gone. It is long because the client may be uploading a file."""
 LOOK_S = 0.05
 LOOKS = 600
-"""So often it is seen whether the memtables of now are written: what is left then is, while appends wait."""
+"""Maximum number of polls for the memtable flush. Whatever is left then is flushed while appends are blocked."""
 
 T = TypeVar("T")
 Read = Callable[[], Awaitable[object]]
@@ -38,18 +38,18 @@ Send = Callable[[CheckpointResponse], Awaitable[None]]
 
 
 class Copied(Protocol):
-    """A store of which copies can be made (``RocksKv``)."""
+    """A store that can create checkpoints, such as ``RocksKv``."""
 
     def flush(self) -> None:
-        """See ``Kv``."""
+        """Start flushing the memtables; see ``Kv``."""
         ...
 
     def is_writing_out(self) -> bool:
-        """Whether memtables of earlier flushes are still being written."""
+        """Return whether a memtable flush is still in progress."""
         ...
 
     def copy(self, place: Path) -> None:
-        """Make ``place`` a data directory with all that was written. Raises OSError."""
+        """Create a data directory at the given path that contains all writes so far. Raises OSError."""
         ...
 
 
@@ -57,7 +57,7 @@ class CheckpointService:
     """Creator and sender of store checkpoints, one at a time."""
 
     def __init__(self, directory: Path, kv: Copied, driver: Driver, stored: StoredIdentity) -> None:
-        """``directory``: its data directory."""
+        """Initialize the service for the node whose data directory is ``directory``."""
         self._place = directory / "copy"
         self._kv = kv
         self._driver = driver
@@ -66,15 +66,17 @@ class CheckpointService:
         self._ending: asyncio.Future[None] | None = None
 
     async def give(self, read: Read, send: Send) -> None:
-        """Make one, say what it consists of, and send what is asked for. It has all that was acknowledged before.
+        """Create a checkpoint, send its manifest, and then send the files that the client requests.
+
+        The checkpoint contains every write that was acknowledged before this call.
 
         Raises:
-            Overloaded: another one is being made here.
-            Unavailable: no leader answers; the disk has no room; or who asked has gone.
-            BadRequest: a file is asked for that is not there.
+            Overloaded: Another checkpoint is in progress on this node.
+            Unavailable: No leader responded, the disk is full, or the client stopped responding.
+            BadRequest: A requested file index is out of range.
         """
         if self._busy:
-            raise Overloaded("a backup is made from this node already: ask another one", 60)
+            raise Overloaded("a backup is already in progress on this node; try another node", 60)
         self._busy = True
         making: asyncio.Future[CheckpointManifest] | None = None
         try:
@@ -85,7 +87,7 @@ class CheckpointService:
             asked = await _soon(read())
             wanted = list(asked.file_indexes) if isinstance(asked, CheckpointRequest) else []
             if any(number >= len(made.files) for number in wanted):
-                raise BadRequest("wanted", f"names a file that is not among the {len(made.files)} that there are")
+                raise BadRequest("file_indexes", f"is out of range: the checkpoint has {len(made.files)} files")
             for number in wanted:
                 await self._send(self._place / made.files[number].path, send)
         finally:
@@ -93,16 +95,16 @@ class CheckpointService:
             await asyncio.shield(self._ending)
 
     async def _end(self, making: "asyncio.Future[CheckpointManifest] | None") -> None:
-        """Whoever asked may have gone: what the disk's thread was told to do, it does all the same."""
+        """Delete the checkpoint. Wait for its creation first, which continues even if the client has disconnected."""
         if making is not None:
             await asyncio.wait({making})
             if not making.cancelled():
-                making.exception()  # Perhaps nobody was there to be told.
+                making.exception()  # Mark the exception as retrieved; the caller may have been cancelled.
         await asyncio.to_thread(shutil.rmtree, self._place, ignore_errors=True)
         self._busy = False
 
     async def _make(self) -> CheckpointManifest:
-        # Most of what is in memory is written out while appends go on: they wait only for what comes meanwhile.
+        # Flush most of the memtables while appends continue. Appends then block only for the data written meanwhile.
         await self._quietly(self._kv.flush)
         for _ in range(LOOKS):
             if not self._kv.is_writing_out():
@@ -121,12 +123,12 @@ class CheckpointService:
         )
 
     def _copy(self) -> AppliedState:
-        """Make it; how far it has come. While nothing is written: it would be in the one and not in the other."""
+        """Create the checkpoint and return its applied state. Writes must be paused so that the two match."""
         self._kv.copy(self._place)
         return self._driver.group.view.applied
 
     async def _quietly(self, work: Callable[[], T]) -> T:
-        """Run it in the disk's thread while nothing is written. Raises Unavailable."""
+        """Run ``work`` on the disk thread while writes are paused. Raises Unavailable if it fails."""
         loop = asyncio.get_running_loop()
         done: asyncio.Future[T] = loop.create_future()
 
@@ -134,7 +136,7 @@ class CheckpointService:
             try:
                 result = work()
             except Exception as error:
-                loop.call_soon_threadsafe(done.set_exception, Unavailable(f"no copy can be made: {error}"))
+                loop.call_soon_threadsafe(done.set_exception, Unavailable(f"cannot create checkpoint: {error}"))
             else:
                 loop.call_soon_threadsafe(done.set_result, result)
 
@@ -149,10 +151,10 @@ class CheckpointService:
 
 async def _soon(done: Awaitable[object]) -> object:
     try:
-        async with asyncio.timeout(SILENCE_S):
+        async with asyncio.timeout(IDLE_TIMEOUT_S):
             return await done
     except TimeoutError:
-        raise Unavailable(f"nothing was taken for {SILENCE_S:g} s") from None
+        raise Unavailable(f"checkpoint transfer timed out: the client was idle for {IDLE_TIMEOUT_S:g} s") from None
 
 
 def _files(place: Path) -> Iterator[CheckpointFile]:

@@ -1,4 +1,4 @@
-"""Data directories of nodes that do not run: looked at, and one of them made a cluster of its own."""
+"""Offline inspection of data directories, and unsafe recovery of one of them as a new single-node cluster."""
 
 import contextlib
 from collections.abc import Callable
@@ -21,45 +21,44 @@ from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.streams.generations import LOST_GENERATIONS
 
 _TELL: Final = (
-    "Next step: run this as the user of the node, on a disk that is mounted writable and works, with the newest build "
-    "that ran there; only if it can never be read again, leave it out: what only it has is lost then"
+    "Next step: run this command as the node's user, on a healthy disk that is mounted read-write, with the newest "
+    "build that ran on the directory. Omit the directory only if it is permanently unreadable: any data that exists "
+    "only there will be lost"
 )
 
 
 class Recovered(NamedTuple):
-    """What a directory has become."""
+    """The result of recovering a data directory."""
 
     found: Found
-    """As it was."""
+    """The state of the directory before recovery."""
     identity: StoredIdentity
-    """As it is."""
+    """The directory's new identity."""
     late: str = ""
-    """Why the file ``identity`` does not say so yet; empty: it does."""
+    """The error that prevented updating the ``identity`` file, or empty. The next start retries the update."""
 
 
-def look(path: Path) -> Found:
-    """Read a directory through, and tell what it holds or what is wrong with it; see ``RocksLook`` for what is written.
+def inspect_data_dir(path: Path) -> Found:
+    """Read a whole data directory and report its contents or its corruption.
 
-    Only what is known to be damaged is told so: a store that cannot be read, or not by this build, may be sound, and
-    with it there may be a majority that has lost nothing.
+    Only definite corruption is reported as such. A store that cannot be read, or that needs another build, may be
+    intact and may complete a majority that has lost nothing. See ``RocksLook`` for the files that inspection writes.
 
     Raises:
-        ConfigError: it is no data directory.
-        DataDirLocked: a process uses it.
-        StorageError: whether it is sound cannot be told.
+        ConfigError: The path is not a data directory.
+        DataDirLocked: Another process is using the directory.
+        StorageError: It cannot be determined whether the directory is intact.
     """
     try:
         if not _is_there(path / "identity") and not _is_there(path / "db"):
-            raise ConfigError(
-                f"{path} is no data directory. Next step: name the --data-dir of a node that does not run"
-            )
+            raise ConfigError(f"{path} is not a data directory. Next step: pass the --data-dir of a stopped node")
         return _look(path)
     except DataDirLocked:
         raise
     except (StorageError, OSError) as error:
-        # What a node is to do about it comes behind.
+        # Drop the error's own advice, which is meant for a running node.
         met = error.finding if isinstance(error, StorageError) else error
-        raise StorageError(f"whether {path} is sound cannot be told: {met}. {_TELL}") from error
+        raise StorageError(f"cannot determine whether {path} is intact: {met}. {_TELL}") from error
 
 
 def _look(path: Path) -> Found:
@@ -68,7 +67,7 @@ def _look(path: Path) -> Found:
         if not _is_there(path / "db"):
             stored = IdentityFile(path).read()
             lost = stored is None or stored.begun
-            return _told(found, stored, damage=f"{path / 'db'}, its store, is missing" if lost else "")
+            return _told(found, stored, damage=f"the store {path / 'db'} is missing" if lost else "")
         _is_there(path / "db" / "CURRENT")
         with contextlib.closing(RocksLook.open(path)) as kv:
             stored = _identity(path, kv)
@@ -81,7 +80,7 @@ def _look(path: Path) -> Found:
 
 
 def _is_there(path: Path) -> bool:
-    """Raises OSError when that cannot be told: ``Path.exists`` of Python 3.14 takes it for missing."""
+    """Return whether ``path`` exists. Unlike ``Path.exists`` in Python 3.14, raise OSError if that is unknown."""
     try:
         path.stat()
     except (FileNotFoundError, NotADirectoryError):
@@ -90,17 +89,20 @@ def _is_there(path: Path) -> bool:
 
 
 def recover(found: Found, draw: Callable[[int], int], name: str | None = None) -> Recovered:
-    """Make a cluster of one of a directory that was looked at.
+    """Turn an inspected data directory into a new single-node cluster.
 
-    ``draw`` gives a random number below its argument; ``name`` is what the node is called from now on, if not as now.
+    Recovery is atomic because it writes a single batch. The ``identity`` file is updated afterwards. If that fails, for
+    example on a full disk, recovery still succeeds and the next start updates the file.
 
-    Whenever it is ended, the directory is what it was, or it is recovered: all is in one batch. The file ``identity``
-    follows, if not here then with the next start; so a disk that has no room for it fails nothing.
+    Args:
+        found: The result of inspecting the directory.
+        draw: Returns a random integer below its argument.
+        name: The new node name. Defaults to the current one.
 
     Raises:
-        DataDirLocked: a process uses it.
-        StorageError: it is not any more what was found, or cannot be written.
-        ValueError: see ``eras.after_loss``.
+        DataDirLocked: Another process is using the directory.
+        StorageError: The directory has changed since the inspection, or cannot be written.
+        ValueError: No new offset generation can be chosen; see ``after_loss``.
     """
     path = Path(found.directory)
     plan = DiskPlan.of(limits := Limits(), measure(path).size)
@@ -109,7 +111,9 @@ def recover(found: Found, draw: Callable[[int], int], name: str | None = None) -
         stored = _identity(path, kv)
         held = unsafe_recovery.read_log(kv, stored.first_membership)
         if (stored.incarnation, held) != (found.incarnation, found.held):
-            raise StorageError(f"{path} was used since it was looked at. Nothing was changed. Next step: look again")
+            raise StorageError(
+                f"{path} has changed since it was inspected. Nothing was modified. Next step: run the command again"
+            )
         made, batch = _become(kv, stored, held, draw, NodeId(name or stored.node))
         kv.write(batch)
         kv.sync()
@@ -142,11 +146,11 @@ def _become(
 def _identity(path: Path, kv: KvView) -> StoredIdentity:
     stored = IdentityFile(path).read()
     if stored is None:
-        raise CorruptData(f"{path / 'identity'} is missing: which node of which cluster this is cannot be told")
+        raise CorruptData(f"{path / 'identity'} is missing, so the node name and cluster ID are unknown")
     stored = identity.recovered(kv, stored) or stored
     replica = kv.get(Family.LOG, keys.REPLICA)
     if replica is not None and replica != stored.incarnation.to_bytes(8, "big"):
-        raise CorruptData(f"{path} holds the store of another data directory than its file 'identity' says")
+        raise CorruptData(f"the store in {path} and its 'identity' file belong to different data directories")
     return stored
 
 

@@ -27,12 +27,12 @@ class AdminBackend:
 
 
 class AdminService:
-    """The implementation of ``admin_servicer.Operations``. It answers from before the node has joined a cluster.
+    """The implementation of ``admin_servicer.Operations``. It is available before the node has joined a cluster.
 
     Args:
-        backend: Resolved when the node joins a cluster.
+        backend: Set when the node joins a cluster.
         peers: None on a node that cannot have peers.
-        standalone_reason: The reply to membership changes if ``peers`` is None.
+        standalone_reason: The reason for rejecting membership changes if ``peers`` is None.
         diagnostics: Functions that render the files of a diagnostics bundle, by file name.
     """
 
@@ -71,7 +71,7 @@ class AdminService:
         """Create a checkpoint and send the requested files."""
         checkpoints = self._joined.checkpoints
         if checkpoints is None:
-            raise Unavailable("this node keeps nothing on disk")
+            raise Unavailable("cannot create checkpoint: this node stores no data on disk")
         await checkpoints.give(read, send)
 
     async def diagnose(self) -> Mapping[str, str]:
@@ -86,7 +86,8 @@ class AdminService:
 
     @property
     def _not_joined_text(self) -> str:
-        return f"this node is of no cluster yet: {self._peers.waits_for if self._peers is not None else 'it starts'}"
+        reason = self._peers.waits_for if self._peers is not None else "starting up"
+        return f"this node has not joined a cluster yet: {reason}"
 
     async def _add_member(self, peers: PeerEndpoint, request: MemberChangeRequest) -> MemberChangeResponse:
         """Add a waiting node on an operator's request: fetch its instance ID, add it, and notify it."""
@@ -94,9 +95,11 @@ class AdminService:
         try:
             said = await peers.rpc.introduce(address, own)
         except ConnectionError as error:
-            return _refused(f"{node} cannot be reached: {error}. Next step: start it there, empty, with --join")
+            return _refused(
+                f"cannot reach {node}: {error}. Next step: start it at that address with --join and an empty --data-dir"
+            )
         if (objection := _objection(node, said, own.cluster)) is not None:
-            return _refused(f"at {address} {objection}")
+            return _refused(f"cannot add the node at {address}: {objection}")
         request.join.instance_id = said.incarnation
         reply = await peers.change(wish_from_wire(request), request.cluster, handed_on=False)
         if reply.result == MemberChangeResponse.DONE:
@@ -104,20 +107,18 @@ class AdminService:
             try:
                 await peers.rpc.introduce(address, told)
             except ConnectionError as error:
-                reply.message = (
-                    f"{node} is a member and does not know it yet: {error}. Next step: ask for the same again"
-                )
+                reply.message = f"{node} was added but could not be notified: {error}. Next step: repeat the command"
         return reply
 
 
 def _objection(node: str, said: Said, cluster: str) -> str | None:
-    """Why the node that answered is not one that waits to be taken into ``cluster``."""
+    """Return why the responding node cannot be added to ``cluster``, or None if it is waiting to join."""
     if said.node != node:
-        return f"is {said.node}, and not {node}. Next step: see which name and which address belong together"
+        return f"its name is {said.node}, not {node}. Next step: check the name and the address"
     if said.cluster not in ("", cluster):
-        return f"{node} is of cluster {said.cluster}. Next step: start it with --join on an empty --data-dir"
+        return f"{node} belongs to cluster {said.cluster}. Next step: start it with --join and an empty --data-dir"
     if said.initial:
-        return f"{node} waits to begin a cluster with others. Next step: start it with --join, not --initial-cluster"
+        return f"{node} is bootstrapping a new cluster. Next step: start it with --join instead of --initial-cluster"
     return None
 
 

@@ -15,10 +15,10 @@ from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusR
 from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse
 
 CATCH_UP_S = 1.0
-"""How long a leader is waited for, so that the members are those of now; without one, they are those known here."""
+"""Time to wait for a read barrier that makes the membership current. After it, the local view is reported."""
 
 OWNERS = 1000
-"""Of one answer: see admin.proto."""
+"""Page size of the ``Usage`` RPC; see admin.proto."""
 
 _ROLES: Mapping[Role, "NodeStatusResponse.Role.ValueType"] = {
     Role.FOLLOWER: NodeStatusResponse.FOLLOWER,
@@ -42,16 +42,16 @@ class StatusReporter:
     def __init__(
         self, *, stored: StoredIdentity, driver: Driver, readiness: Callable[[], ReadinessStatus], rpc: PeerRpc | None
     ) -> None:
-        """``rpc`` is None on a node that cannot have peers."""
+        """Initialize the reporter. ``rpc`` is None on a node that cannot have peers."""
         self._stored = stored
         self._driver = driver
         self._readiness = readiness
         self._rpc = rpc
         self._gathering = asyncio.Lock()
-        """One after the other: each opens a connection to every member."""
+        """Serializes status requests, because each one opens a connection to every member."""
 
     def own(self) -> NodeStatusResponse:
-        """How this node is; at once."""
+        """Return this node's status without contacting other nodes."""
         status, readiness = self._driver.status(), self._readiness()
         return NodeStatusResponse(
             node=self._stored.node,
@@ -74,7 +74,7 @@ class StatusReporter:
         )
 
     async def gather(self, *, members_only: bool) -> StatusResponse:
-        """Who belongs to the cluster and, unless ``members_only``, how each of them is; in bounded time."""
+        """Return the members and, unless ``members_only``, the status of each. Completes in bounded time."""
         async with self._gathering:
             reply = StatusResponse(cluster=self._stored.cluster, leader_confirmed=await self._catch_up())
             members = self._driver.status().membership.members
@@ -90,7 +90,7 @@ class StatusReporter:
         return reply
 
     def usage(self, after: str) -> UsageResponse:
-        """What owners of streams keep, as is known here, beginning behind ``after``."""
+        """Return the storage usage of the owners that sort after ``after``, according to the local replica."""
         found = self._driver.group.view.accounts(after, OWNERS)
         owners = [OwnerUsage(owner=name, streams=each.streams, stored_bytes=each.stored) for name, each in found]
         return UsageResponse(owners=owners)
@@ -119,12 +119,14 @@ class StatusReporter:
             return self.own()
         report = await self._rpc.report(member.address, self._stored.cluster)
         if report.node != member.node or member.incarnation not in (0, report.instance_id):
-            raise ConnectionError(f"{member.address}: {report.node} answers, with data directory {report.instance_id}")
+            raise ConnectionError(
+                f"{member.address}: unexpected node {report.node} with instance ID {report.instance_id} responded"
+            )
         return report
 
 
 def _compare(rows: Iterable[MemberStatus], leading: NodeStatusResponse | None) -> None:
-    """Say how far each is behind the leader."""
+    """Set each member's match index and replication lag from the leader's status."""
     matches = {each.node: each.match_index for each in leading.followers} if leading is not None else {}
     for row in rows:
         if leading is not None and row.member.node == leading.node:

@@ -9,7 +9,7 @@ from random import SystemRandom
 
 from durable_streams_client.cli.common import add_output_option
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_cluster.admin.offline import Recovered, look, recover
+from durable_streams_cluster.admin.offline import Recovered, inspect_data_dir, recover
 from durable_streams_cluster.cli.process import reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError
 from durable_streams_cluster.replica.unsafe_recovery import Choice, Found, choose
@@ -57,7 +57,7 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
     if options.yes is not None and not options.unsafe:
         parser.error("--yes requires --unsafe")
     try:
-        found = [look(each) for each in dict.fromkeys(map(Path, options.directories))]
+        found = [inspect_data_dir(each) for each in dict.fromkeys(map(Path, options.directories))]
         choice = choose(found, str(Path(options.source)) if options.source is not None else None)
         as_json = options.output == "json"
         if not as_json:

@@ -16,7 +16,7 @@ from durable_streams_client.admin.backup.repository import Place, PlaceError, pl
 from durable_streams_client.cli.common import add_output_option
 from durable_streams_client.cli.output import Progress
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_cluster.admin.offline import look
+from durable_streams_cluster.admin.offline import inspect_data_dir
 from durable_streams_cluster.admin.restore import restore
 from durable_streams_cluster.cli.process import reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError
@@ -135,7 +135,7 @@ def _chosen(kept: Place, id_: str | None) -> Manifest:
 def _verify(options: argparse.Namespace) -> int:
     code = EXIT_OK
     for each in options.directories:
-        found = look(Path(each))
+        found = inspect_data_dir(Path(each))
         if found.damage:
             code = EXIT_REFUSED
             said = f"corrupt: {found.damage}"

@@ -40,7 +40,7 @@ class Operations(Protocol):
         ...
 
     async def copy(self, read: Read, send: Send) -> None:
-        """Send a checkpoint; see ``CheckpointService.give``. Raises Unavailable if the node supports no backups."""
+        """Stream a checkpoint to the client. Raises Unavailable if the node does not support backups."""
         ...
 
     async def diagnose(self) -> Mapping[str, str]:
@@ -54,7 +54,7 @@ def serve_admin(server: grpc.aio.Server, operations: Operations, callers: Caller
 
 
 class _Service(AdminServicer):
-    """The generated service."""
+    """The gRPC servicer. It authorizes each call and maps errors to status codes."""
 
     def __init__(self, operations: Operations, callers: CallerFactory) -> None:
         self._operations = operations

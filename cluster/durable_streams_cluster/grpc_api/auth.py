@@ -35,7 +35,12 @@ class Caller:
         self._found: Principal | None = None
 
     async def who(self) -> Principal:
-        """Raises Unauthenticated, Unavailable."""
+        """Return the caller's principal, authenticating again if the cached one is no longer valid.
+
+        Raises:
+            Unauthenticated: The credentials are invalid.
+            Unavailable: The credentials cannot be verified right now.
+        """
         if self._guard is None:
             return ANYONE
         found = self._found
@@ -44,7 +49,13 @@ class Caller:
         return found
 
     async def asks(self, appended: int = 0) -> Principal:
-        """The same, of one more request that appends so many bytes. Raises Overloaded, too: it comes too early."""
+        """Authenticate the caller and charge one request and its appended bytes to the caller's rate limit.
+
+        Raises:
+            Overloaded: The rate limit is exceeded.
+            Unauthenticated: The credentials are invalid.
+            Unavailable: The credentials cannot be verified right now.
+        """
         who = await self.who()
         if self._guard is not None:
             who.spend(self._clock.steady_ms, requests=1, appended=appended)
@@ -52,12 +63,13 @@ class Caller:
 
     @contextmanager
     def until_it_ends(self, who: Principal, end: Callable[[], None]) -> Iterator[None]:
-        """Call ``end`` when what was shown is over by its own word: a little before it is refused, for clocks differ.
+        """Schedule a callback for the nominal expiry of the credentials, unless the block exits first.
 
-        So a client that has got another token meanwhile makes its call anew, and nothing of it is refused.
+        The server accepts credentials for ``LEEWAY_S`` longer to allow for clock skew. A client that has refreshed its
+        token can therefore reconnect before any of its requests is rejected.
         """
         left_s = who.left_ms(self._clock.wall_ms()) / 1000
-        if left_s > LEEWAY_S:  # Who has no other one by then is let be until it is over.
+        if left_s > LEEWAY_S:  # Credentials that are already within the leeway remain usable until it ends.
             left_s -= LEEWAY_S
         ending = asyncio.get_running_loop().call_later(left_s, end) if left_s < math.inf else None
         try:
@@ -76,7 +88,7 @@ class CallerFactory:
         self._clock = clock
 
     def of(self, context: ServicerContext[Any, Any]) -> Caller:
-        """Who makes this call; found out when it is asked for. Raises BadRequest: it shows what is not understood."""
+        """Return the caller of an RPC, not yet authenticated. Raises BadRequest if its credentials are malformed."""
         return Caller(self._guard, self._clock, Shown() if self._guard is None else _shown(context))
 
 
@@ -88,5 +100,5 @@ def _shown(context: ServicerContext[Any, Any]) -> Shown:
         return Shown(None, names)
     scheme, _, token = str(given).partition(" ")
     if scheme.lower() != "bearer":
-        raise BadRequest(AUTHORIZATION, "must be 'Bearer' and a token")
+        raise BadRequest(AUTHORIZATION, "must have the form 'Bearer <token>'")
     return Shown(token.strip(), names)

@@ -7,7 +7,7 @@ from durable_streams_cluster.transport.broadcast import Batcher, Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 MOST_WAITING = 64
-"""Messages; a gateway that takes less loses what is older."""
+"""Maximum number of batches queued for a gateway. If it falls further behind, the oldest ones are dropped."""
 
 
 class ShareCall:
@@ -18,13 +18,13 @@ class ShareCall:
         self._waiting: asyncio.Queue[pb.BroadcastBatch | None] = asyncio.Queue()
 
     def end(self) -> None:
-        """It is over; the gateway calls another node."""
+        """End the call. The gateway then reconnects."""
         self._waiting.put_nowait(None)
 
     async def run(
         self, read: Callable[[], Awaitable[object]], write: Callable[[pb.BroadcastBatch], Awaitable[None]]
     ) -> None:
-        """Until either side ends it."""
+        """Relay messages in both directions until either side ends the call."""
         self._broadcaster.subscribe(self, Batcher(self._hand_on).add)
         listening = asyncio.ensure_future(self._listen(read))
         try:

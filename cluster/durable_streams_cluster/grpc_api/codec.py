@@ -1,6 +1,6 @@
-"""Requests of the service ``Streams`` as commands, and what came of them as replies (streams.proto). Pure.
+"""Conversion of ``Streams`` requests to commands, and of outcomes to responses (streams.proto). No I/O.
 
-A request that breaks a rule raises ``validation.BadRequest``.
+An invalid request raises ``validation.BadRequest``.
 """
 
 from durable_streams_cluster.api import validation
@@ -15,13 +15,13 @@ from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted,
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 MOST_OWNER = 2000
-"""Characters: an issuer's name and its subject's, or what an entry of the auth-file is called."""
+"""Maximum length of an owner: a token's issuer and subject, or the name of an entry in the auth file."""
 LIST_DEFAULT, LIST_MOST = 100, 1000
-"""Streams that one answer names."""
+"""Default and maximum page size of the ``List`` RPC."""
 
 
 def fork_of(request: pb.CreateRequest, limits: Limits) -> Fork | None:
-    """Of what the stream is to be a fork (PROTOCOL 4.2)."""
+    """Return the fork point of a create request, or None if it is not a fork (PROTOCOL 4.2)."""
     if not request.HasField("fork"):
         return None
     fork = request.fork
@@ -33,7 +33,7 @@ def fork_of(request: pb.CreateRequest, limits: Limits) -> Fork | None:
 
 
 def owner_of(request: pb.CreateRequest) -> str:
-    """For whom a gateway asks; empty: for nobody who is known."""
+    """Return the owner on whose behalf a gateway creates the stream, or an empty string if there is none."""
     if len(request.owner) > MOST_OWNER:
         raise BadRequest("owner", f"is longer than {MOST_OWNER} characters")
     return request.owner
@@ -42,7 +42,10 @@ def owner_of(request: pb.CreateRequest) -> str:
 def create_of(
     request: pb.CreateRequest, fork: Fork | None, source_type: str | None, owner: str | None, limits: Limits
 ) -> Create:
-    """PROTOCOL 5.1. ``source_type``, ``owner``: see ``http_api.requests.decode_create``."""
+    """Validate a create request and convert it to a command (PROTOCOL 5.1).
+
+    See ``http_api.requests.decode_create`` for ``source_type`` and ``owner``.
+    """
     validation.fits(len(request.body), limits)
     ttl_s = validation.ttl(request.ttl_s, "ttl_s") if request.HasField("ttl_s") else None
     end_ms = (
@@ -57,7 +60,7 @@ def create_of(
 
 
 def append_of(request: pb.AppendRequest, limits: Limits) -> Append:
-    """PROTOCOL 5.2, 5.3."""
+    """Validate an append request and convert it to a command (PROTOCOL 5.2, 5.3)."""
     body, content_type, producer = request.body, None, None
     if body:
         validation.fits(len(body), limits)
@@ -66,7 +69,7 @@ def append_of(request: pb.AppendRequest, limits: Limits) -> Append:
             raise BadRequest("content_type", "is missing")
         body = validation.appended(body, content_type)
     elif not request.close:
-        raise BadRequest("body", "is empty; only a request with close may be")
+        raise BadRequest("body", "must not be empty unless close is set")
     if request.HasField("producer"):
         producer = _producer(request.producer, limits)
     stream_seq = (
@@ -78,7 +81,7 @@ def append_of(request: pb.AppendRequest, limits: Limits) -> Append:
 
 
 def place_of(text: str) -> Offset | From:
-    """Where a read begins (PROTOCOL 8)."""
+    """Parse the start offset of a read (PROTOCOL 8)."""
     if text in ("", From.START.value):
         return From.START
     if text == From.NOW.value:
@@ -87,10 +90,10 @@ def place_of(text: str) -> Offset | From:
 
 
 def limit_of(request: pb.ListRequest) -> int:
-    """How many streams to list."""
+    """Validate a list request and return its page size."""
     for field in ("prefix", "after"):
         if validation.has_control(getattr(request, field)):
-            raise BadRequest(field, "has a control character, which no path has")
+            raise BadRequest(field, "must not contain control characters")
     if request.limit > LIST_MOST:
         raise BadRequest("limit", f"must be a number from 1 to {LIST_MOST}")
     return request.limit or LIST_DEFAULT
@@ -106,7 +109,7 @@ def _producer(producer: pb.Producer, limits: Limits) -> Producer:
     try:
         identity = producer.id.encode("latin-1")
     except UnicodeEncodeError:
-        raise BadRequest("producer.id", "has characters that Latin-1 does not") from None
+        raise BadRequest("producer.id", "must contain only Latin-1 characters") from None
     return Producer(
         validation.producer_id(identity, "producer.id", limits),
         validation.integer(producer.epoch, "producer.epoch"),
@@ -115,16 +118,16 @@ def _producer(producer: pb.Producer, limits: Limits) -> Producer:
 
 
 def _offset(text: str, field: str) -> Offset:
-    return validation.offset(text, field, f"must be an offset that the stream gave out: {offsets.FORM}")
+    return validation.offset(text, field, f"must be an offset issued by the stream: {offsets.FORM}")
 
 
-# ------------------------------------------------------------------------------------------------------------- replies
+# ----------------------------------------------------------------------------------------------------------- responses
 
 Reply = pb.AppendResponse | pb.CreateResponse | pb.DeleteResponse | pb.Error
 
 
 def reply_of(outcome: Outcome) -> Reply:
-    """What came of a write."""
+    """Convert the outcome of a write to its response or error."""
     match outcome:
         case Appended(at, closed, epoch, seq, duplicate):
             return pb.AppendResponse(
@@ -142,13 +145,13 @@ def reply_of(outcome: Outcome) -> Reply:
         case Deleted(soft):
             return pb.DeleteResponse(soft=soft)
         case Renewed():
-            raise AssertionError("no request touches a stream and nothing else")
+            raise AssertionError("unexpected outcome: no RPC only renews a TTL")
         case _:
             return rejected(outcome)
 
 
 def head_of(found: Described) -> pb.HeadResponse:
-    """PROTOCOL 5.5."""
+    """Convert stream metadata to a ``Head`` response (PROTOCOL 5.5)."""
     return pb.HeadResponse(
         content_type=found.content_type,
         first_offset=str(found.first_offset),
@@ -160,7 +163,7 @@ def head_of(found: Described) -> pb.HeadResponse:
 
 
 def list_of(found: list[Described], limit: int) -> pb.ListResponse:
-    """Streams in the order of their paths."""
+    """Convert streams, sorted by path, to a ``List`` response. A full page includes the cursor for the next one."""
     rows = [
         pb.ListedStream(
             path=each.path,
@@ -177,7 +180,7 @@ def list_of(found: list[Described], limit: int) -> pb.ListResponse:
 
 
 def page_of(page: Page) -> pb.Page:
-    """PROTOCOL 5.6."""
+    """Convert a page to protobuf (PROTOCOL 5.6)."""
     return pb.Page(
         bodies=page.bodies,
         offset=str(page.start),

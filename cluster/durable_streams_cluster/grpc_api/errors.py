@@ -1,6 +1,7 @@
-"""Outcomes, rejections and refusals as ``Error``: one exhaustive match each, as ``http_api`` for HTTP. Pure.
+"""Conversion of rejected outcomes and exceptions to the protobuf ``Error``. No I/O.
 
-The words of the codes are those of HTTP's ``error.code``, so that one table tells users of both what they mean.
+Each conversion is an exhaustive match, as in ``http_api``. The codes have the same names as the HTTP API's
+``error.code``, so that one table documents both.
 """
 
 from collections.abc import Mapping
@@ -36,7 +37,7 @@ from durable_streams_cluster.streams.outcomes import (
 )
 from durable_streams_proto.v1.streams_pb2 import Error
 
-NOT_JOINED = "this node is of no cluster yet; nothing was stored"
+NOT_JOINED = "this node has not joined a cluster yet; nothing was stored"
 
 STATUS: Final[Mapping["Error.Code.ValueType", str]] = {
     Error.BAD_REQUEST: "INVALID_ARGUMENT",
@@ -65,7 +66,7 @@ STATUS: Final[Mapping["Error.Code.ValueType", str]] = {
     Error.PERMISSION_DENIED: "PERMISSION_DENIED",
     Error.SUBSCRIPTION: "FAILED_PRECONDITION",
 }
-"""The names of gRPC's status codes. UNAVAILABLE alone may be sent again by whoever knows no more than that."""
+"""The gRPC status name for each error code. A client that sees only the status may retry only UNAVAILABLE."""
 
 _BROKEN: Final[Mapping[str, "Error.Code.ValueType"]] = {
     "invalid_json": Error.INVALID_JSON,
@@ -73,7 +74,7 @@ _BROKEN: Final[Mapping[str, "Error.Code.ValueType"]] = {
     "too_large": Error.TOO_LARGE,
     "not_found": Error.NOT_FOUND,
 }
-"""Codes of ``BadRequest``; others are BAD_REQUEST."""
+"""The error code for each ``BadRequest`` code. All others map to BAD_REQUEST."""
 
 
 class Failed(Exception):
@@ -85,13 +86,13 @@ class Failed(Exception):
 
 
 def broken(error: BadRequest) -> Error:
-    """A request that breaks a rule."""
+    """Convert a validation failure to an ``Error``."""
     code = _BROKEN.get(error.code, Error.BAD_REQUEST)
     return Error(code=code, message=f"{error.field} {error.rule}", field=error.field)
 
 
 def refused(error: ClusterError) -> Error:
-    """What this node cannot do now."""
+    """Convert a cluster error to an ``Error`` with its retry hints."""
     code: Error.Code.ValueType = Error.UNAVAILABLE
     wait_s = 1
     if isinstance(error, Overloaded):
@@ -114,7 +115,7 @@ def refused(error: ClusterError) -> Error:
 
 
 def rejected(outcome: Rejected) -> Error:
-    """What the stream machine decided (PROTOCOL 5)."""
+    """Convert a write that the state machine rejected to an ``Error`` (PROTOCOL 5)."""
     match outcome:
         case NotFound() | SoftDeleted():
             return _absent(outcome)
@@ -156,7 +157,7 @@ def rejected(outcome: Rejected) -> Error:
 
 
 def unread(outcome: ReadRejected) -> Error:
-    """A read that has no page (PROTOCOL 5.6, 8)."""
+    """Convert a rejected read to an ``Error`` (PROTOCOL 5.6, 8)."""
     match outcome:
         case NotFound() | SoftDeleted():
             return _absent(outcome)

@@ -27,7 +27,7 @@ The handler charges the caller's rate limit and authorizes the request. It may r
 """
 
 RpcHandlers = Mapping[str, RpcHandler]
-"""Handlers by full method name, such as ``durable_streams.v1.Subscriptions.Create``."""
+"""Handlers by full method name, such as ``durable_streams.v1.Subscriptions.Claim``."""
 
 
 def add_feature_service(

@@ -1,4 +1,7 @@
-"""Follow: pages as they come, to readers over gRPC. Register first, then read, then wait, as ``http_api.live``."""
+"""The ``Follow`` RPC, which streams new pages to live readers.
+
+As in ``http_api.live``, a reader registers its watch first, then reads, then waits, so that it misses no append.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -20,15 +23,15 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 IDLE_S = 3600.0
-"""A reader of a stream without a window looks again after so long, whatever it was told."""
+"""Interval at which an idle reader of a stream without a TTL reads again, even without a notification."""
 LOOK_S = 1.0
-"""How often it is seen to whether a reader takes what it is sent."""
+"""Interval between checks for memory pressure while a send is blocked."""
 MODE = "follow"
-"""Of ``Metrics.live_readers``."""
+"""The key of these readers in ``Metrics.live_readers``."""
 
 
 class Follows:
-    """Every Follow of this node."""
+    """The registry of this node's open ``Follow`` calls."""
 
     def __init__(self, limits: Limits, metrics: Metrics, budget: ResponseBudget) -> None:
         self._limits = limits
@@ -39,24 +42,33 @@ class Follows:
         self._draining = False
 
     def drain(self) -> None:
-        """End every one, new ones once they were told what is here: their clients go on at another node."""
+        """End all calls, so that their clients continue on another node. New calls end after their first page."""
         self._draining = True
         self.end()
 
     def end(self) -> None:
-        """End every one that is open."""
+        """End all open calls."""
         for reader in tuple(self._open):
             reader.end()
 
     def judge_again(self) -> None:
-        """End all of them soon: whoever comes back is asked anew who they are."""
+        """End all calls, spread over ``SPREAD_S``, so that their clients reconnect and authenticate again."""
         loop = asyncio.get_running_loop()
         for number, reader in enumerate(tuple(self._open)):
             loop.call_later(SPREAD_S * number / len(self._open), reader.end)
 
     @contextmanager
     def reader(self, streams: Streams, path: str, usage: Usage | None) -> Iterator["Reader"]:
-        """One more, of a stream; ``usage``: of who reads, where it is bounded. Raises Overloaded: they have many."""
+        """Register a reader of a stream for the duration of the block.
+
+        Args:
+            streams: The service that provides the stream's watch.
+            path: The stream path.
+            usage: The principal's rate limiter, or None if it has no limits.
+
+        Raises:
+            Overloaded: The principal has too many live reads.
+        """
         if usage is not None:
             usage.begin_live_read()
         with streams.watch(path) as watch:
@@ -80,21 +92,21 @@ class Follows:
         max_bytes: int,
         send: Callable[[pb.Page], Awaitable[None]],
     ) -> pb.Error | None:
-        """Send pages of one stream to one reader.
+        """Send the pages of one stream to one reader.
 
         Args:
-            reader: From :meth:`reader`, of the same stream.
-            streams: Where they are read.
-            path: Of the stream.
-            at: Where it begins.
-            max_bytes: Of one page; 0: as many as usual.
-            send: Returns when there is room for the next.
+            reader: A reader that is registered for the same stream.
+            streams: The service to read from.
+            path: The stream path.
+            at: The offset to start at.
+            max_bytes: The size limit of one page. 0 selects the default.
+            send: Sends a page. It blocks while flow control applies backpressure.
 
         Returns:
-            Why it ended; None: the stream is closed, and all of it was sent.
+            The error that ends the call, or None if the stream is closed and was sent completely.
 
         Raises:
-            ClusterError: nothing can be read now.
+            ClusterError: The stream cannot be read right now.
         """
         before: Page | None = None
         woken = False
@@ -107,19 +119,23 @@ class Follows:
                 return unread(NotFound())
             news = page.records or page.closed or (page.up_to_date and not (before and before.up_to_date))
             if (news or before is None) and not await self.taken(page.size, send(page_of(page))):
-                return refused(ShuttingDown("this reader takes too little: go on when you can take more"))
+                return refused(ShuttingDown("the client is reading too slowly; resume from the last offset"))
             if page.closed:
                 return None
             if reader.ended:
-                return refused(ShuttingDown("this node sends no more: go on at another one"))
-            # Without its data: it may be long until there is more.
+                return refused(ShuttingDown("this node has ended the call; resume on another node"))
+            # Release the page's data, because the wait for the next append may be long.
             before, at, woken = replace(page, records=[], encoded={}), page.next, True
             del found, page
             if before.up_to_date:
                 woken = await reader.watch.wait(before.ttl_s / 2 if before.ttl_s else IDLE_S)
 
     async def taken(self, size: int, send: Awaitable[None]) -> bool:
-        """Whether ``size`` bytes were taken in time: while too much is unsent, who takes nothing has a second."""
+        """Await ``send`` and charge its ``size`` bytes to the response budget until it completes.
+
+        Returns:
+            Whether the send completed within the write timeout. Under memory pressure, the timeout is one second.
+        """
         self._budget.unsent_bytes += size
         sending = asyncio.ensure_future(send)
         left_s = self._limits.write_timeout_s
@@ -136,14 +152,14 @@ class Follows:
 
 
 class Reader:
-    """One of them."""
+    """The state of one ``Follow`` call."""
 
     def __init__(self, watch: Watch, ended: bool) -> None:
         self.watch = watch
         self.ended = ended
-        """Its time is up."""
+        """Whether the call must end after its next read."""
 
     def end(self) -> None:
-        """Tell it that its time is up."""
+        """Mark the call as ended and wake it."""
         self.ended = True
         self.watch.wake()

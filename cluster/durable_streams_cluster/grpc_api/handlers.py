@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from durable_streams_cluster.telemetry.otel import Traces
 
 DECODED_HERE = 256 * KIB
-"""Bytes of a body that are decoded on the loop; a larger one is in a thread."""
+"""The largest body that is decoded on the event loop. Larger bodies are decoded in a thread."""
 CACHED_PATHS = 10_000
 CACHED_PATH_CHARS = 256
 
@@ -90,7 +90,7 @@ class StreamsHandlers:
 
     @property
     def max_append_bytes(self) -> int:
-        """How large an append may be."""
+        """The maximum size of one append, in bytes."""
         return self._limits.max_append_bytes
 
     def drain(self) -> None:
@@ -106,17 +106,17 @@ class StreamsHandlers:
         for call in calls:
             call.end()
 
-    # ------------------------------------------------------------------------------------------------- one at a time
+    # ------------------------------------------------------------------------------------------------------ unary RPCs
 
     async def operate(self, caller: Caller, request: Asked, traceparent: str = "") -> codec.Reply:
-        """Create, append or delete; never an ``Error``."""
-        reply = codec.reply_of(await self.begin(await self.command(caller, request), traceparent))
+        """Execute a create, append or delete. A rejection raises ``Failed``, so the result is never an ``Error``."""
+        reply = codec.reply_of(await self.submit(await self.decode(caller, request), traceparent))
         if isinstance(reply, pb.Error):
             raise Failed(reply)
         return reply
 
     async def head(self, caller: Caller, request: pb.HeadRequest) -> pb.HeadResponse:
-        """See streams.proto."""
+        """Return a stream's metadata."""
         path = self._path(request.path)
         (await caller.asks()).check("read", path)
         found = await self._joined.streams.head(path)
@@ -130,7 +130,7 @@ class StreamsHandlers:
         read: Callable[[], Awaitable[object]],
         write: Callable[[pb.BroadcastBatch], Awaitable[None]],
     ) -> None:
-        """See streams.proto."""
+        """Relay a gateway's broadcast messages until the call ends."""
         (await caller.who()).check_gateway()
         sharing = ShareCall(self._broadcaster)
         self._sharing[sharing] = None
@@ -140,13 +140,13 @@ class StreamsHandlers:
             del self._sharing[sharing]
 
     async def list_streams(self, caller: Caller, request: pb.ListRequest) -> pb.ListResponse:
-        """See streams.proto."""
+        """Return one page of the stream listing."""
         (await caller.asks()).check_list(request.prefix)
         limit = codec.limit_of(request)
         return codec.list_of(await self._joined.streams.list_streams(request.prefix, request.after, limit), limit)
 
     async def read(self, caller: Caller, request: pb.ReadRequest) -> pb.Page:
-        """See streams.proto."""
+        """Return one page of a stream."""
         path = self._path(request.path)
         (await caller.asks()).check("read", path)
         most = self.budget.page_of_at_most(request.max_bytes)
@@ -155,12 +155,12 @@ class StreamsHandlers:
             raise Failed(unread(found))
         return codec.page_of(self.budget.admit(found))
 
-    # ------------------------------------------------------------------------------------------------ many at a time
+    # -------------------------------------------------------------------------------------------------- streaming RPCs
 
     async def follow(
         self, caller: Caller, request: pb.FollowRequest, send: Callable[[pb.Page], Awaitable[None]]
     ) -> None:
-        """See streams.proto; ``send`` returns when there is room for the next."""
+        """Stream pages to a live reader. ``send`` blocks while flow control applies backpressure."""
         path = self._path(request.path)
         who = await caller.asks()
         who.check("read", path)
@@ -171,7 +171,7 @@ class StreamsHandlers:
             raise Failed(ended)
 
     async def nodes(self, caller: Caller, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
-        """See streams.proto."""
+        """Send the cluster topology, and send it again whenever it changes."""
         await caller.asks()
         await self._joined.topology.follow(send)
 
@@ -181,7 +181,7 @@ class StreamsHandlers:
         read: Callable[[], Awaitable[object]],
         send: Callable[[pb.WriteResponseBatch], Awaitable[None]],
     ) -> None:
-        """See streams.proto; ``read`` gives something else than requests when there are no more."""
+        """Serve a ``Write`` call. ``read`` returns request batches, then any other value at the end of the input."""
         who = await caller.who()
         writing = WriteCall(self, caller, send)
         self._writing[writing] = None
@@ -200,8 +200,8 @@ class StreamsHandlers:
             raise Unavailable(NOT_JOINED)
         return backend
 
-    async def command(self, caller: Caller, request: Asked) -> Command:
-        """What is asked for. Raises BadRequest, Failed, ClusterError."""
+    async def decode(self, caller: Caller, request: Asked) -> Command:
+        """Authorize and validate a request, and return its command. Raises BadRequest, Failed or ClusterError."""
         path, limits = self._path(request.path), self._limits
         match request:
             case pb.AppendRequest():
@@ -230,7 +230,7 @@ class StreamsHandlers:
                 return Delete(path)
 
     async def _reject_first(self, path: str) -> None:
-        """Raise what an append is told before its body is looked at (PROTOCOL 5.2): missing, closed, another type."""
+        """Raise any error that has priority over invalid JSON: missing, closed or non-JSON stream (PROTOCOL 5.2)."""
         found = await self._joined.streams.head(path)
         if not isinstance(found, Described):
             raise Failed(unread(found))
@@ -239,8 +239,8 @@ class StreamsHandlers:
         if not found.is_json:
             raise Failed(rejected(TypeMismatch(found.content_type)))
 
-    def begin(self, command: Command, traceparent: str = "") -> Answer:
-        """Ask for it, as part of the trace that is named; its outcome comes later. Raises ClusterError."""
+    def submit(self, command: Command, traceparent: str = "") -> Answer:
+        """Submit a command within the given trace and return the future of its outcome. Raises ClusterError."""
         if not traceparent or self.traces is None:
             return self._begin(command)
         with self.traces.below(traceparent):
@@ -275,5 +275,5 @@ class StreamsHandlers:
 
 
 async def _decoded(size: int, decode: Callable[[], T]) -> T:
-    """Decode here, or in a thread what is large: others go on between two slices of it."""
+    """Call ``decode``, in a thread if the body is large, so that the event loop runs between its slices."""
     return decode() if size <= DECODED_HERE else await asyncio.to_thread(decode)

@@ -1,8 +1,8 @@
-"""Services that gRPC itself defines: whether this node is ready (``grpc.health.v1``), and what it serves (reflection).
+"""The standard gRPC services: health (``grpc.health.v1``) and reflection.
 
-Health is what ``/readyz`` says, for probes and balancers that speak gRPC. The servicer of grpcio-health-checking is not
-used: it keeps a copy of the status, which is as old as the last look, and in 1.76 one watcher that leaves makes all the
-others deaf.
+The health service reports the same result as ``/readyz``, for probes and load balancers that use gRPC. The servicer of
+grpcio-health-checking is not used, for two reasons. It caches the status, which is then as old as the last poll. And in
+version 1.76, when one watcher disconnects, all other watchers stop receiving updates.
 """
 
 import asyncio
@@ -22,43 +22,43 @@ STREAMS: Final[str] = streams_pb2.DESCRIPTOR.services_by_name["Streams"].full_na
 ADMIN: Final[str] = admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name
 
 _WATCHED = ("", STREAMS)
-"""What has a health: the node as a whole, and streams, which are the same. Operators are answered whatever it is."""
+"""Services with a health status: the whole node and ``Streams``, which share it. ``Admin`` serves regardless."""
 
 _Context = ServicerContext[Any, Any]
 
 
 class Health(HealthServicer):
-    """The service ``grpc.health.v1.Health``."""
+    """The servicer of ``grpc.health.v1.Health``."""
 
     def __init__(self, is_ready: Callable[[], bool]) -> None:
-        """``is_ready``: quick, and asked often."""
+        """Initialize the servicer. ``is_ready`` is called often and must be fast."""
         self._is_ready = is_ready
         self._ready = False
-        """As it was last found, and as every watcher knows or is about to be told."""
+        """The last observed readiness. Every watcher has received it or is about to."""
         self._ended = False
         self._watchers: set[asyncio.Event] = set()
 
     def look(self) -> None:
-        """Tell those who watch if it changed."""
+        """Check readiness and notify the watchers if it has changed."""
         ready = not self._ended and self._is_ready()
         if ready is not self._ready:
             self._ready = ready
             self._wake()
 
     def end(self) -> None:
-        """Not ready from now on; the calls of those who watch end once they were told."""
+        """Report NOT_SERVING from now on, and end each ``Watch`` call after it has sent that status."""
         self._ended = True
         self.look()
         self._wake()
 
     async def Check(self, request: HealthCheckRequest, context: _Context) -> HealthCheckResponse:  # noqa: N802
-        """How it is now."""
+        """Return the current status."""
         if request.service not in _WATCHED:
-            await context.abort(grpc.StatusCode.NOT_FOUND, f"there is the health of {STREAMS} here, and of '', all")
+            await context.abort(grpc.StatusCode.NOT_FOUND, f"unknown service: use {STREAMS!r}, or '' for the node")
         return self._found(request.service)
 
     async def Watch(self, request: HealthCheckRequest, context: _Context) -> None:  # noqa: N802
-        """How it is now, and whenever that changes."""
+        """Send the current status, and send it again whenever it changes."""
         moved = asyncio.Event()
         self._watchers.add(moved)
         try:

@@ -1,8 +1,8 @@
-"""What a call over gRPC may hold while the other side does nothing: a request that does not end, a reply not taken.
+"""Memory and time limits for slow clients: requests that never complete and responses that are never read.
 
-gRPC gathers a request before any code of ours runs, and once a reply is given to it, nobody counts that. So each call
-with one request is served as one with any number: we read the request, and where it may be large write the reply, and
-both have bounds. On the wire there is no difference.
+gRPC buffers a unary request before any application code runs, and does not account for a response once the handler has
+returned it. The interceptor therefore serves every single-request call as a client-streaming call. It reads the request
+itself and writes potentially large responses itself, so it can limit both. The wire format is unchanged.
 """
 
 import asyncio
@@ -12,28 +12,28 @@ from typing import Any
 import grpc
 from grpc.aio import ServicerContext
 
-AT_ONCE_S = 0.1
-"""A request that is here within this time is one of any number."""
-ARRIVES_S = 30.0
-"""Others, which are large or of somebody far away, have so long; ``most`` of them at a time."""
+SLOW_REQUEST_THRESHOLD_S = 0.1
+"""Requests that arrive within this time are not limited in number."""
+SLOW_REQUEST_TIMEOUT_S = 30.0
+"""Timeout for slow requests, which are large or come from far away. Their number is limited."""
 
 _Context = ServicerContext[Any, Any]
 _Handler = Any
-"""As the generated code makes it: with what answers one kind of call."""
+"""A ``grpc.RpcMethodHandler``, as created by the generated code."""
 
 
 class Bounds(grpc.aio.ServerInterceptor):
-    """Sees to every call of one listener."""
+    """Server interceptor that enforces the slow-client limits on every call."""
 
     def __init__(
         self, most: int, large: Collection[str], taken: Callable[[int, Awaitable[None]], Awaitable[bool]]
     ) -> None:
-        """Bounds for one listener.
+        """Initialize the interceptor.
 
         Args:
-            most: requests that may arrive slowly at a time.
-            large: methods whose replies may be large: each takes a packet more.
-            taken: awaits the sending of so many bytes; whether they were taken while there was time for that.
+            most: The maximum number of slow requests that may be arriving at once.
+            large: The methods whose responses may be large. Writing a response explicitly costs one extra packet.
+            taken: Awaits the sending of the given number of bytes, and returns whether it completed in time.
         """
         self._most = most
         self._large = large
@@ -45,7 +45,7 @@ class Bounds(grpc.aio.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[_Handler]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> _Handler:
-        """See ``grpc.aio``."""
+        """Wrap the handler of a single-request method. Client-streaming methods pass through unchanged."""
         handler = await continuation(handler_call_details)
         if handler is None or handler.request_streaming:
             return handler
@@ -60,7 +60,7 @@ class Bounds(grpc.aio.ServerInterceptor):
         async def large(_: object, context: _Context) -> None:
             reply = await one(_, context)
             if not await self._taken(reply.ByteSize(), context.write(reply)):
-                await context.abort(grpc.StatusCode.UNAVAILABLE, "the reply was not taken")
+                await context.abort(grpc.StatusCode.UNAVAILABLE, "the client did not read the response in time")
 
         if handler.response_streaming:
             return grpc.stream_stream_rpc_method_handler(many, *codecs)
@@ -71,7 +71,7 @@ class Bounds(grpc.aio.ServerInterceptor):
     async def _request(self, context: _Context) -> Any:
         reading = asyncio.ensure_future(context.read())
         try:
-            await asyncio.wait({reading}, timeout=AT_ONCE_S)
+            await asyncio.wait({reading}, timeout=SLOW_REQUEST_THRESHOLD_S)
             if not reading.done():
                 if self._arriving >= self._most:
                     await context.abort(
@@ -79,16 +79,16 @@ class Bounds(grpc.aio.ServerInterceptor):
                     )
                 self._arriving += 1
                 try:
-                    await asyncio.wait({reading}, timeout=ARRIVES_S)
+                    await asyncio.wait({reading}, timeout=SLOW_REQUEST_TIMEOUT_S)
                 finally:
                     self._arriving -= 1
             if not reading.done():
                 await context.abort(
-                    grpc.StatusCode.DEADLINE_EXCEEDED, f"the request was not here within {ARRIVES_S:g} s"
+                    grpc.StatusCode.DEADLINE_EXCEEDED, f"the request did not arrive within {SLOW_REQUEST_TIMEOUT_S:g} s"
                 )
             request = reading.result()
         finally:
             reading.cancel()
         if request is grpc.aio.EOF:
-            await context.abort(grpc.StatusCode.INTERNAL, "there is no request")
+            await context.abort(grpc.StatusCode.INTERNAL, "the call has no request message")
         return request

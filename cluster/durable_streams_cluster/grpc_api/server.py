@@ -35,37 +35,37 @@ SLOW_REQUEST_BYTES = 128 * MIB
 HEALTH_POLL_S = 0.5
 """Readiness has no change notification, so it is polled for health watchers."""
 SHUTDOWN_GRACE_S = 1.0
-"""Time for the last replies to leave at shutdown."""
+"""Time allowed for sending the last responses at shutdown."""
 
 
 async def bind(
     server: grpc.aio.Server, name: str, address: Address, credentials: grpc.ServerCredentials | None = None
 ) -> int:
-    """Open a port on each address that the host stands for: gRPC is content when it gets one of them.
+    """Bind every address that the host resolves to. gRPC on its own reports success if it binds any one of them.
 
     Args:
-        server: Not started yet.
-        name: Of the listener, for the error.
-        address: Port 0: the system picks one, the same on all of them.
-        credentials: None: connections are not encrypted.
+        server: A server that has not been started.
+        name: The listener's name, for error messages.
+        address: The listen address. For port 0, the system picks a port, which is then used for all addresses.
+        credentials: None disables TLS.
 
     Returns:
-        The real port.
+        The bound port.
 
     Raises:
-        ConfigError: the address cannot be had.
+        ConfigError: The address cannot be resolved or bound.
     """
     port = address.port
     try:
         found = await asyncio.get_running_loop().getaddrinfo(address.host, port, type=socket.SOCK_STREAM)
         bound = 0
-        # IPv4 first, so that port 0 is picked there and then tried for the others.
+        # Bind IPv4 first, so that port 0 is resolved there and then reused for the other addresses.
         for family, _, _, _, at in sorted(set(found), key=lambda info: info[0]):
             try:
                 _try(family, at[0], port)
             except OSError as error:
                 if bound and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
-                    continue  # localhost is also ::1 in /etc/hosts of machines without IPv6.
+                    continue  # /etc/hosts may map localhost to ::1 even on a machine without IPv6.
                 raise
             place = str(Address(str(at[0]), port))
             if credentials is None:
@@ -81,7 +81,7 @@ async def bind(
 
 
 def _try(family: int, host: object, port: int) -> None:
-    """Bind and let go: gRPC writes to standard error what is wrong, and raises without saying it."""
+    """Bind and close a probe socket to get a useful error. gRPC only prints the cause to standard error."""
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
@@ -90,7 +90,7 @@ def _try(family: int, host: object, port: int) -> None:
 
 
 def credentials_of(certificates: Certificates) -> grpc.ServerCredentials:
-    """What a listener shows: with each connection, what the files hold by then."""
+    """Return TLS credentials that use the most recently loaded certificates for each new connection."""
     shown = certificates.pems
 
     def changed() -> grpc.ServerCertificateConfiguration | None:
@@ -102,7 +102,7 @@ def credentials_of(certificates: Certificates) -> grpc.ServerCredentials:
 
     return grpc.dynamic_ssl_server_credentials(
         _configuration(shown),
-        changed,  # type: ignore[arg-type]  # None: as before, which the stubs do not know
+        changed,  # type: ignore[arg-type]  # The stubs omit None, which means unchanged.
         require_client_authentication=shown.ca is not None,
     )
 
@@ -114,32 +114,32 @@ def _configuration(pems: Pems) -> grpc.ServerCertificateConfiguration:
 def channel_options(limits: GrpcLimits) -> list[tuple[str, int]]:
     """Return every server option that differs from gRPC's default."""
     return [
-        # A page has a bound of its own, in bytes of data; of many small appends the message is several times as large.
+        # Pages are limited by their payload size. With many small appends, the message is several times larger.
         ("grpc.max_send_message_length", UNBOUNDED),
         ("grpc.max_receive_message_length", limits.message_bytes),
         ("grpc.max_metadata_size", 8 * KIB),
         ("grpc.absolute_max_metadata_size", 16 * KIB),
-        # A process that stopped, or a cable that was pulled, is noticed within the sum of time and timeout. The timeout
-        # named for it bounds TCP's retries (TCP_USER_TIMEOUT) and nothing else: what ends the connection is that of
-        # pings, a minute by default (grpc/grpc#39239).
+        # A stopped process or a broken link is detected within the keepalive time plus the timeout. Despite its name,
+        # keepalive_timeout_ms only limits TCP retransmissions (TCP_USER_TIMEOUT). The connection is closed by
+        # ping_timeout_ms, which defaults to one minute (grpc/grpc#39239).
         ("grpc.keepalive_time_ms", int(limits.keepalive_s * 1000)),
         ("grpc.keepalive_timeout_ms", int(limits.keepalive_timeout_s * 1000)),
         ("grpc.http2.ping_timeout_ms", int(limits.keepalive_timeout_s * 1000)),
         ("grpc.keepalive_permit_without_calls", 1),
-        # Else pings stop after the second one without data.
+        # By default, pings stop after two have been sent without data.
         ("grpc.http2.max_pings_without_data", 0),
-        # On by default: a second process would get half of the connections to the same port instead of an error.
+        # Enabled by default. A second process on the same port would get half of the connections instead of an error.
         ("grpc.so_reuseport", 0),
-        # The other end's keepalive is a good sign. By default a ping within five minutes of the last is a strike, and
-        # the third ends the connection with ENHANCE_YOUR_CALM, upon which clients double their interval.
+        # Allow frequent client keepalives. By default, a ping within five minutes of the previous one is a strike. The
+        # third strike closes the connection with ENHANCE_YOUR_CALM, and clients then double their interval.
         ("grpc.http2.min_ping_interval_without_data_ms", int(limits.keepalive_s * 1000) // 10),
         ("grpc.http2.max_ping_strikes", 0),
         ("grpc.max_concurrent_streams", limits.streams),
         ("grpc.max_allowed_incoming_connections", limits.connections),
         ("grpc.server_handshake_timeout_ms", 5_000),
         ("grpc.max_connection_idle_ms", 30_000),
-        # Calls that came and were not looked at yet. By default some are cancelled beyond 1,000: a gateway that goes on
-        # elsewhere follows thousands of streams at once.
+        # Calls that have arrived but are not dispatched yet. By default gRPC starts cancelling them above 1,000, but a
+        # gateway that fails over opens thousands of Follow calls at once.
         ("grpc.server.max_pending_requests", limits.streams),
         ("grpc.server.max_pending_requests_hard_limit", limits.streams),
     ]

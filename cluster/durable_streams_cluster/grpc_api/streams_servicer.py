@@ -15,12 +15,12 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsServicer, add_StreamsServicer_to_server
 
 MOST_BYTES = "ds-max-append-bytes"
-"""Metadata of Write: how large an append may be."""
+"""Key of the initial metadata of ``Write`` that advertises the maximum append size."""
 TRACE_PARENT = "traceparent"
-"""Metadata of Create, Append and Delete: of which trace the call is part."""
+"""Key of the request metadata that carries the trace context of ``Create``, ``Append`` and ``Delete``."""
 
 LARGE = frozenset(f"/{pb.DESCRIPTOR.services_by_name['Streams'].full_name}/{name}" for name in ("Read", "List"))
-"""What is answered with more than a packet."""
+"""Methods whose responses may exceed one packet."""
 
 
 def serve_streams(server: grpc.aio.Server, handlers: StreamsHandlers, runner: RpcRunner) -> None:
@@ -67,8 +67,8 @@ class _Service(StreamsServicer):
             await abort(context, refused(ShuttingDown("this node is shutting down; nothing was stored")))
 
         async def write(caller: Caller) -> None:
-            await caller.who()  # Before the client sends anything: it knows then that nothing of it happened.
-            # One message that is too large would end the call: clients do not send it.
+            await caller.who()  # Authenticate before the client sends anything, so that it knows nothing was applied.
+            # Advertise the limit, because a single oversized message would fail the whole call.
             await context.send_initial_metadata(((MOST_BYTES, str(self._handlers.max_append_bytes)),))
             await self._handlers.write(caller, context.read, context.write)
 

@@ -1,4 +1,4 @@
-"""Write: what one client sends on one call, begun in the order in which it came, and answered as outcomes come."""
+"""The ``Write`` RPC. It submits a client's requests in arrival order and responds as their outcomes arrive."""
 
 import asyncio
 import logging
@@ -17,15 +17,17 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 
 log = logging.getLogger(__name__)
 
-LEAVE_S = 0.5
-"""A client that was told to leave has left by then, or nothing more of it is read. Shorter than the time that a node
-has at its end for answers to leave (``server.SHUTDOWN_GRACE_S``)."""
-MAX_OPEN = 4096
-"""Requests of one call that are not answered; more are read when some are."""
+DRAIN_TIMEOUT_S = 0.5
+"""Grace period for further requests after the client is told to reconnect.
+
+It must be shorter than ``server.SHUTDOWN_GRACE_S``, so that the last responses can still be sent at shutdown.
+"""
+MAX_UNANSWERED = 4096
+"""Maximum number of unanswered requests per call. Above it, reading pauses until some are answered."""
 MAX_REPLIES = 1000
-"""In one message."""
+"""Maximum number of responses in one message."""
 SLICE = 100
-"""Requests that are begun before the loop gets its turn."""
+"""Number of requests that are submitted before yielding to the event loop."""
 
 Asked = pb.CreateRequest | pb.AppendRequest | pb.DeleteRequest
 
@@ -33,12 +35,12 @@ Asked = pb.CreateRequest | pb.AppendRequest | pb.DeleteRequest
 class CommandHandler(Protocol):
     """The part of ``StreamsHandlers`` that decodes requests and proposes commands."""
 
-    async def command(self, caller: Caller, request: Asked) -> Command:
-        """What is asked for. Raises BadRequest, Failed, ClusterError."""
+    async def decode(self, caller: Caller, request: Asked) -> Command:
+        """Authorize and validate a request, and return its command. Raises BadRequest, Failed or ClusterError."""
         ...
 
-    def begin(self, command: Command, traceparent: str) -> Answer:
-        """Let it happen, as part of the trace that is named, if one is. Raises ClusterError."""
+    def submit(self, command: Command, traceparent: str) -> Answer:
+        """Submit a command within the given trace and return the future of its outcome. Raises ClusterError."""
         ...
 
 
@@ -48,35 +50,35 @@ class WriteCall:
     def __init__(
         self, handler: CommandHandler, caller: Caller, send: Callable[[pb.WriteResponseBatch], Awaitable[None]]
     ) -> None:
-        """``send`` returns when there is room for the next."""
+        """Initialize the call. ``send`` blocks while flow control applies backpressure."""
         self._handler = handler
         self._caller = caller
         self._send = send
         self._replies: list[pb.WriteResponse] = []
         self._open = 0
-        """Requests that were begun, and have no outcome yet."""
+        """The number of submitted requests that have no outcome yet."""
         self._begins = False
-        """One is being begun."""
+        """Whether a request is being decoded or submitted."""
         self._is_read = False
-        """No more requests come."""
+        """Whether the client has finished sending."""
         self._leaves = False
-        """None is begun any more. What is not answered in the end the client takes for never taken, and sends again."""
+        """Whether submission has stopped. The client treats unanswered requests as not applied and resends them."""
         self._told_end: bool | None = None
-        """Whether the client has been told that this call ends; None: it does not."""
+        """Whether the ``draining`` notice has been sent. None if the call is not draining."""
         self._moved = asyncio.Event()
-        """There is something to send, or nothing more to read."""
+        """Set when there is something to send or the input has ended."""
         self._room = asyncio.Event()
 
     def end(self) -> None:
-        """Tell the client to begin another call. What it sends until it knows is taken.
+        """Tell the client to open a new call. Requests that it sends before it sees the notice are still accepted.
 
-        If a call just ended while its client writes, grpc would fail it there: what was on its way, and what was
-        answered and not yet read, would be of unknown outcome.
+        If the server simply ended the call while the client was writing, gRPC would fail it on the client side.
+        Requests in flight, and responses that the client had not read yet, would then have an unknown outcome.
         """
         if self._told_end is None:
             self._told_end = False
             self._moved.set()
-            asyncio.get_running_loop().call_later(LEAVE_S, self._read_no_more)
+            asyncio.get_running_loop().call_later(DRAIN_TIMEOUT_S, self._read_no_more)
 
     def _read_no_more(self) -> None:
         self._leaves = True
@@ -84,7 +86,7 @@ class WriteCall:
         self._moved.set()
 
     async def run(self, read: Callable[[], Awaitable[object]]) -> None:
-        """Return when the client has sent all, or ``end`` was called, and everything that was begun is answered."""
+        """Serve the call until the input ends or the call is drained, and every submitted request is answered."""
         async with asyncio.TaskGroup() as both:
             await self._read(read, both.create_task(self._answer()))
 
@@ -95,15 +97,15 @@ class WriteCall:
                 await asyncio.wait({reading, answering}, return_when=asyncio.FIRST_COMPLETED)
                 if not reading.done():
                     return
-                batch = reading.result()  # It raises CancelledError: the client is gone.
+                batch = reading.result()  # Raises CancelledError if the client has disconnected.
             finally:
                 reading.cancel()
             if not isinstance(batch, pb.WriteRequestBatch):
                 self._is_read = True
                 self._moved.set()
                 return
-            # To its end, also when nothing of it is begun any more: were the client cut off while it sends, it would
-            # not know what became of all that it has sent.
+            # Keep reading to the end, even after submission has stopped. A client that is cut off while sending cannot
+            # know the outcome of any request that it has sent.
             await self._begin_all(batch.requests)
 
     async def _begin_all(self, requests: Sequence[pb.WriteRequest]) -> None:
@@ -115,21 +117,22 @@ class WriteCall:
             self._begins = False
             if count % SLICE == 0:
                 await asyncio.sleep(0)
-            while self._open + len(self._replies) > MAX_OPEN and not self._leaves:
+            while self._open + len(self._replies) > MAX_UNANSWERED and not self._leaves:
                 self._room.clear()
                 await self._room.wait()
         self._moved.set()
 
     async def _begin(self, request: pb.WriteRequest) -> None:
         try:
-            command = await self._handler.command(self._caller, _operation(request))
-            answer = self._handler.begin(command, request.traceparent)
+            command = await self._handler.decode(self._caller, _operation(request))
+            answer = self._handler.submit(command, request.traceparent)
         except BadRequest as error:
             self._reply(request.request_id, broken(error))
         except Unauthenticated as error:
-            # A client that has another token by now shows it on its next call; this one is what it began with.
+            # This call still carries its original token. If it is draining, the client may have a new one to retry
+            # with.
             ends = self._told_end is not None
-            self._reply(request.request_id, refused(Unavailable(f"{error}: begin another call") if ends else error))
+            self._reply(request.request_id, refused(Unavailable(f"{error}; retry on a new call") if ends else error))
         except ClusterError as error:
             self._reply(request.request_id, refused(error))
         except Failed as failed:
@@ -142,11 +145,11 @@ class WriteCall:
         self._open -= 1
         if isinstance(told, ClusterError):
             self._reply(number, refused(told))
-        elif isinstance(told, BadRequest):  # Of what had to wait for another request first.
+        elif isinstance(told, BadRequest):  # Validation was deferred until an earlier request completed.
             self._reply(number, broken(told))
         elif isinstance(told, Exception):
-            log.error("a write failed", exc_info=told)
-            self._reply(number, refused(OutcomeUnknown("this node failed; it may or may not be stored")))
+            log.error("write failed unexpectedly", exc_info=told)
+            self._reply(number, refused(OutcomeUnknown("internal error; the write may or may not have been stored")))
         else:
             self._reply(number, reply_of(told))
 
@@ -171,7 +174,7 @@ class WriteCall:
         while not self._is_done:
             await self._moved.wait()
             self._moved.clear()
-            while self._replies:  # What comes while these leave leaves together.
+            while self._replies:  # Responses that arrive during a send are batched into the next message.
                 replies, self._replies = self._replies[:MAX_REPLIES], self._replies[MAX_REPLIES:]
                 await self._send(pb.WriteResponseBatch(responses=replies))
             self._room.set()
@@ -183,6 +186,6 @@ class WriteCall:
 def _operation(request: pb.WriteRequest) -> Asked:
     kind = request.WhichOneof("operation")
     if kind is None:
-        raise BadRequest("operation", "is none that this server knows")
+        raise BadRequest("operation", "is missing or not supported by this server")
     operation: Asked = getattr(request, kind)
     return operation

@@ -1,4 +1,4 @@
-"""What a node gives to backups: one at a time, to who takes it; and whatever fails, the node goes on."""
+"""Checkpoints for backups: one at a time, always cleaned up, and never fatal to the node."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -31,7 +31,7 @@ async def node(folder: Path) -> AsyncIterator[tuple[CheckpointService, LocalStre
 
 
 class Taker:
-    """Asks for these files, and keeps what it gets."""
+    """A client that requests the given file indexes and records the responses."""
 
     def __init__(self, *wanted: int) -> None:
         self.wanted = wanted
@@ -53,13 +53,15 @@ async def test_one_at_a_time_while_appends_go_on(tmp_path: Path) -> None:
         giving = asyncio.create_task(copies.give(first.read, first.send))
         while not first.got:
             assert isinstance(await streams.append(append("s", b"y")), Appended)
-        with pytest.raises(Overloaded, match="ask another one"):
+        with pytest.raises(Overloaded, match="already in progress"):
             await copies.give(first.read, first.send)
         assert (tmp_path / "copy" / "db" / "CURRENT").exists()
         first.wanted = tuple(range(len(first.got[0].manifest.files)))
         first.may_go_on.set()
         await giving
-        assert sum(len(each.chunk) for each in first.got) == sum(each.size for each in first.got[0].manifest.files)
+        assert sum(len(response.chunk) for response in first.got) == sum(
+            file.size for file in first.got[0].manifest.files
+        )
         assert not (tmp_path / "copy").exists()
 
 
@@ -67,14 +69,14 @@ async def test_one_at_a_time_while_appends_go_on(tmp_path: Path) -> None:
 async def test_whoever_falls_silent_or_asks_for_nonsense_is_left(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "SILENCE_S", 0.01)
+    monkeypatch.setattr(module, "IDLE_TIMEOUT_S", 0.01)
     async with node(tmp_path) as (copies, _):
         silent, strange = Taker(), Taker(10_000)
-        with pytest.raises(Unavailable, match="nothing was taken"):
+        with pytest.raises(Unavailable, match="the client was idle"):
             await copies.give(silent.read, silent.send)
         assert not (tmp_path / "copy").exists()
         strange.may_go_on.set()
-        with pytest.raises(BadRequest, match="not among the"):
+        with pytest.raises(BadRequest, match="is out of range"):
             await copies.give(strange.read, strange.send)
 
 
@@ -83,7 +85,7 @@ async def test_a_copy_that_fails_costs_the_node_nothing(tmp_path: Path) -> None:
     async with node(tmp_path) as (copies, streams):
         (tmp_path / "copy").write_bytes(b"in the way")
         taker = Taker()
-        with pytest.raises(Unavailable, match="no copy can be made"):
+        with pytest.raises(Unavailable, match="cannot create checkpoint"):
             await copies.give(taker.read, taker.send)
         assert isinstance(await streams.append(append("s", b"y")), Appended)
 

@@ -1,4 +1,4 @@
-"""Data directories of nodes that do not run, on a real disk: looked at unchanged, recovered whole or not at all."""
+"""Offline inspection and recovery on a real disk: inspection is read-only, and recovery is atomic."""
 
 import errno
 import itertools
@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_cluster.admin.offline import look, recover
+from durable_streams_cluster.admin.offline import inspect_data_dir, recover
 from durable_streams_cluster.common.errors import ConfigError, CorruptData, DataDirLocked, StorageError
 from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.config.node import Config
@@ -34,8 +34,8 @@ OLD = StoredIdentity(N1, 1, "c-old", RECORD, begun=True, others=((NodeId("n2"), 
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory of n1, one of three: with entries that are not known to be committed."""
+def template_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The data directory of n1 in a three-node cluster, with log entries that are not known to be committed."""
     trio = Trio().boot()
     trio.done(create("a"))
     trio.done(append("a", b"both "))
@@ -43,12 +43,12 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
     trio.cut = {"n1"}
     trio.nodes["n1"].propose(append("a", b"here"))
     trio.settle()
-    path = tmp_path_factory.mktemp("made") / "data"
+    path = tmp_path_factory.mktemp("template") / "data"
     kv = RocksKv.open(path, memory_budget=64 * MIB)
     for batch in trio.nodes["n1"].batches:
         kv.write(batch)
     whose = WriteBatch()
-    # So large that the largest table file is one of streams, with blocks in its midst that nothing needs at the start.
+    # Make the largest SST file one with stream data, whose middle blocks are not read when the store opens.
     for number in range(3):
         whose.put(Family.DATA, keys.record(0, 0, 999, 1 + number), random.Random(number).randbytes(100_000))
     whose.put(Family.LOG, keys.REPLICA, (1).to_bytes(8, "big"))
@@ -59,8 +59,8 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def data(made: Path, tmp_path: Path) -> Path:
-    return Path(shutil.copytree(made, tmp_path / "data"))
+def data(template_dir: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(template_dir, tmp_path / "data"))
 
 
 def counting() -> Callable[[int], int]:
@@ -69,14 +69,14 @@ def counting() -> Callable[[int], int]:
 
 
 def files(path: Path) -> Iterator[tuple[str, bytes]]:
-    """All but RocksDB's diary."""
-    for each in sorted(path.rglob("*")):
-        if each.is_file() and "LOG" not in each.name and each.name != "lock":
-            yield str(each.relative_to(path)), each.read_bytes()
+    """Yield the name and content of every file except RocksDB's info logs and the lock file."""
+    for file in sorted(path.rglob("*")):
+        if file.is_file() and "LOG" not in file.name and file.name != "lock":
+            yield str(file.relative_to(path)), file.read_bytes()
 
 
 def started(path: Path) -> StoredIdentity:
-    """Who a node that starts on it takes it for."""
+    """Return the identity that a node would load when it starts on this directory."""
     kv = RocksKv.open(path, memory_budget=64 * MIB)
     try:
         return identity(Config.load({"data-dir": str(path)}, {}, None), kv, IdentityFile(path))
@@ -86,7 +86,7 @@ def started(path: Path) -> StoredIdentity:
 
 def test_looking_changes_nothing(data: Path) -> None:
     before = dict(files(data))
-    found = look(data)
+    found = inspect_data_dir(data)
     assert (found.node, found.incarnation, found.cluster, found.damage) == (N1, 1, "c-old", "")
     assert found.held is not None
     assert found.held.membership == Membership(RECORD)
@@ -97,48 +97,48 @@ def test_looking_changes_nothing(data: Path) -> None:
 def test_a_directory_that_is_used_is_left_alone(data: Path) -> None:
     held = DataDir.open(data)
     with pytest.raises(DataDirLocked, match="in use by another process"):
-        look(data)
+        inspect_data_dir(data)
     held.close()
-    assert look(data).damage == ""
+    assert inspect_data_dir(data).damage == ""
 
 
 def test_what_is_no_data_directory_is_none_and_is_not_made(tmp_path: Path) -> None:
     for path in (tmp_path / "nowhere", tmp_path):
-        with pytest.raises(ConfigError, match="is no data directory"):
-            look(path)
+        with pytest.raises(ConfigError, match="is not a data directory"):
+            inspect_data_dir(path)
     assert list(tmp_path.iterdir()) == []
 
 
 def flip(data: Path) -> None:
-    table = max((data / "db").glob("*.sst"), key=lambda each: each.stat().st_size)
+    table = max((data / "db").glob("*.sst"), key=lambda file: file.stat().st_size)
     content = bytearray(table.read_bytes())
     content[len(content) // 2] ^= 16
     table.write_bytes(content)
 
 
 DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
-    "a table of streams": (flip, ".sst"),
+    "stream data SST": (flip, ".sst"),
     "CURRENT": (lambda data: (data / "db" / "CURRENT").write_bytes(b"x"), "CURRENT is damaged"),
-    "no store": (lambda data: shutil.rmtree(data / "db"), "its store, is missing"),
+    "no store": (lambda data: shutil.rmtree(data / "db"), "/db is missing"),
     "no durable-turn": (lambda data: (data / "durable-turn").unlink(), "durable-turn is missing"),
     "identity": (lambda data: (data / "identity").write_bytes(b"{"), "identity is damaged"),
     "no identity": (lambda data: (data / "identity").unlink(), "identity is missing"),
-    "another's identity": (
+    "foreign identity": (
         lambda data: IdentityFile(data).write(replace(OLD, incarnation=5)),
-        "another data directory",
+        "belong to different data directories",
     ),
-    "marked": (lambda data: quarantine.mark(data, "it broke while it ran"), "it broke while it ran"),
+    "quarantined": (lambda data: quarantine.mark(data, "failed at runtime"), "failed at runtime"),
 }
 
 
-@pytest.mark.parametrize(("does", "says"), DAMAGE.values(), ids=DAMAGE)
-def test_damage_is_told_and_nothing_of_it_is_used(data: Path, does: Callable[[Path], object], says: str) -> None:
-    does(data)
-    found = look(data)
-    assert says in found.damage
-    assert "Next step" not in found.damage, "that depends on what the other directories hold"
+@pytest.mark.parametrize(("mutate", "expected"), DAMAGE.values(), ids=DAMAGE)
+def test_damage_is_told_and_nothing_of_it_is_used(data: Path, mutate: Callable[[Path], object], expected: str) -> None:
+    mutate(data)
+    found = inspect_data_dir(data)
+    assert expected in found.damage
+    assert "Next step" not in found.damage, "the advice depends on the other directories"
     assert found.held is None
-    if "identity" not in says:
+    if "identity" not in expected:
         assert found.node == N1
 
 
@@ -148,8 +148,8 @@ def unsealed(data: Path) -> None:
 
 
 def newer(data: Path) -> None:
-    """A build that knows more has written to the log."""
-    held = look(data).held
+    """Append a log entry that needs a higher feature level than this build supports."""
+    held = inspect_data_dir(data).held
     assert held is not None
     bare = Entry(held.term, Index(held.last.index + 1), EntryKind.COMMANDS, FEATURE_LEVEL + 1, 0, 0, b"")
     batch = WriteBatch()
@@ -161,35 +161,37 @@ def newer(data: Path) -> None:
 
 
 def in_place_of(name: str) -> Callable[[Path], None]:
-    """A file that the system does not read."""
+    """Return a function that makes a file unreadable by replacing it with a directory."""
 
-    def does(data: Path) -> None:
+    def mutate(data: Path) -> None:
         (data / name).unlink(missing_ok=True)
         (data / name).mkdir()
 
-    return does
+    return mutate
 
 
 UNTOLD: dict[str, tuple[Callable[[Path], object], str]] = {
     "lock": (in_place_of("lock"), "lock"),
     "durable-turn": (in_place_of("durable-turn"), "durable-turn"),
     "identity": (in_place_of("identity"), "identity"),
-    "the mark": (in_place_of("needs-repair"), "needs-repair"),
+    "quarantine marker": (in_place_of("needs-repair"), "needs-repair"),
     "an unreleased build": (unsealed, "of an unreleased build"),
     "a newer format": (lambda data: (data / "format").write_text('{"format": 5}'), "says data format 5"),
     "a newer log": (newer, f"needs feature level {FEATURE_LEVEL + 1}"),
 }
 
 
-@pytest.mark.parametrize(("does", "says"), UNTOLD.values(), ids=UNTOLD)
-def test_what_cannot_be_read_is_not_taken_for_damaged(data: Path, does: Callable[[Path], object], says: str) -> None:
-    """It may be one of a majority that has lost nothing."""
-    does(data)
-    with pytest.raises(StorageError, match=rf"^whether {data} is sound cannot be told: .*{says}") as refusal:
-        look(data)
+@pytest.mark.parametrize(("mutate", "expected"), UNTOLD.values(), ids=UNTOLD)
+def test_what_cannot_be_read_is_not_taken_for_damaged(
+    data: Path, mutate: Callable[[Path], object], expected: str
+) -> None:
+    """An unreadable directory may still belong to a majority that has lost nothing."""
+    mutate(data)
+    with pytest.raises(StorageError, match=rf"^cannot determine whether {data} is intact: .*{expected}") as refusal:
+        inspect_data_dir(data)
     assert not isinstance(refusal.value, CorruptData)
     assert str(refusal.value).count("Next step: ") == 1
-    assert "Next step: run this as the user of the node" in str(refusal.value)
+    assert "Next step: run this command as the node's user" in str(refusal.value)
 
 
 @pytest.mark.parametrize(("name", "number"), [("db", errno.EACCES), ("identity", errno.EIO), ("CURRENT", errno.EACCES)])
@@ -204,8 +206,8 @@ def test_a_file_that_cannot_be_seen_is_not_taken_for_missing(
         return original(path, follow_symlinks=follow_symlinks)
 
     monkeypatch.setattr(Path, "stat", stat)
-    with pytest.raises(StorageError, match=f"cannot be told: .*{os.strerror(number)}"):
-        look(data)
+    with pytest.raises(StorageError, match=f"is intact: .*{os.strerror(number)}"):
+        inspect_data_dir(data)
 
 
 def test_a_disk_that_fails_while_it_is_read_is_not_taken_for_damaged(
@@ -215,34 +217,34 @@ def test_a_disk_that_fails_while_it_is_read_is_not_taken_for_damaged(
         raise io_errors.while_running("scan", data, Exception("IO error: While pread: Input/output error"))
 
     monkeypatch.setattr(unsafe_recovery, "read_data", fail)
-    with pytest.raises(StorageError, match=r"cannot be told: scan failed in .*Input/output error"):
-        look(data)
+    with pytest.raises(StorageError, match=r"is intact: scan failed in .*Input/output error"):
+        inspect_data_dir(data)
     monkeypatch.undo()
-    assert look(data).damage == "", "it was let go of"
+    assert inspect_data_dir(data).damage == "", "the failed inspection must release the lock"
 
 
 def test_one_that_never_took_part_and_lost_its_store_is_not_damaged(data: Path) -> None:
     shutil.rmtree(data / "db")
     IdentityFile(data).write(replace(OLD, begun=False))
-    found = look(data)
+    found = inspect_data_dir(data)
     assert (found.node, found.cluster, found.damage) == (N1, "", "")
 
 
 def test_a_directory_that_never_was_of_a_cluster_is_of_none(tmp_path: Path) -> None:
     RocksKv.open(tmp_path, memory_budget=64 * MIB).close()
     IdentityFile(tmp_path).write(StoredIdentity(N1, 5, "c-maybe", RECORD))
-    found = look(tmp_path)
+    found = inspect_data_dir(tmp_path)
     assert (found.cluster, found.held) == ("", None)
 
 
 def test_what_is_recovered_is_another_cluster_of_this_node_alone(data: Path) -> None:
-    before = look(data)
+    before = inspect_data_dir(data)
     identity = recover(before, counting()).identity
     assert identity == started(data) == IdentityFile(data).read()
     assert identity.node == N1
     assert identity.begun
     assert identity.cluster not in ("", "c-old")
-    after = look(data)
+    after = inspect_data_dir(data)
     assert (after.incarnation, after.cluster) == (identity.incarnation, identity.cluster)
     assert before.held is not None
     assert after.held is not None
@@ -255,7 +257,7 @@ def test_what_is_recovered_is_another_cluster_of_this_node_alone(data: Path) -> 
 def test_wherever_it_is_ended_it_is_what_it_was_or_recovered(
     data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before = look(data)
+    before = inspect_data_dir(data)
     copies: list[Path] = []
 
     for owner, name in ((RocksKv, "write"), (RocksKv, "sync"), (IdentityFile, "write")):
@@ -271,25 +273,25 @@ def test_wherever_it_is_ended_it_is_what_it_was_or_recovered(
     identity = recover(before, counting()).identity
     monkeypatch.undo()
     assert len(copies) == 6
-    told = [look(each) for each in copies]
-    assert [replace(each, directory=before.directory) for each in told[:1]] == [before]
-    assert [each.cluster for each in told] == ["c-old", *[identity.cluster] * 5]
-    assert [started(each) for each in copies] == [OLD, *[identity] * 5]
+    told = [inspect_data_dir(copy) for copy in copies]
+    assert [replace(report, directory=before.directory) for report in told[:1]] == [before]
+    assert [report.cluster for report in told] == ["c-old", *[identity.cluster] * 5]
+    assert [started(copy) for copy in copies] == [OLD, *[identity] * 5]
     assert recover(told[0], counting()).identity == identity
 
 
 def test_it_is_recovered_also_if_its_file_cannot_be_written(data: Path) -> None:
     (data / "identity.tmp").mkdir()
-    made = recover(look(data), counting())
+    made = recover(inspect_data_dir(data), counting())
     assert "identity cannot be written" in made.late
     assert IdentityFile(data).read() == OLD
-    assert look(data).cluster == made.identity.cluster
+    assert inspect_data_dir(data).cluster == made.identity.cluster
     (data / "identity.tmp").rmdir()
     assert started(data) == made.identity == IdentityFile(data).read()
 
 
 def test_a_directory_that_was_used_meanwhile_is_looked_at_again(data: Path) -> None:
-    found = look(data)
+    found = inspect_data_dir(data)
     recover(found, counting())
-    with pytest.raises(StorageError, match="was used since it was looked at"):
+    with pytest.raises(StorageError, match="has changed since it was inspected"):
         recover(found, counting())

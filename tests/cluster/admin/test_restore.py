@@ -1,4 +1,4 @@
-"""Backups of a node that runs, and data directories made of them: whole, or refused; whenever that is ended."""
+"""Restoring backups of a running node: a restore completes or fails cleanly, and can resume after interruption."""
 
 import io
 import itertools
@@ -17,7 +17,7 @@ from durable_streams_client.admin.backup.manifest import Manifest
 from durable_streams_client.admin.backup.repository import Folder, PlaceError
 from durable_streams_client.cli import main
 from durable_streams_client.sync import Client
-from durable_streams_cluster.admin.offline import look
+from durable_streams_cluster.admin.offline import inspect_data_dir
 from durable_streams_cluster.admin.restore import restore
 from durable_streams_cluster.common.errors import ConfigError, FromNewerBuild, StorageError
 from durable_streams_cluster.storage.data_dir import DataDir
@@ -30,7 +30,7 @@ CAPTURED = ("first ", "second ", "lost")
 
 @pytest.fixture(scope="module")
 def backups(tmp_path_factory: pytest.TempPathFactory) -> Folder:
-    """Two of a node, which has gone on behind them."""
+    """A repository with two backups of a node, which accepted one more append after the second."""
     folder = tmp_path_factory.mktemp("backups")
     with running(Server(folder / "node")) as node, Client(f"127.0.0.1:{node.ports['grpc']}") as client:
         target = ["--target", f"127.0.0.1:{node.ports['grpc']}"]
@@ -46,7 +46,7 @@ def backups(tmp_path_factory: pytest.TempPathFactory) -> Folder:
 
 
 def look_at(node: Server) -> str:
-    """Of which cluster it is."""
+    """Return the node's verbose readiness report, which includes its cluster ID."""
     with urllib.request.urlopen(f"{node.ops_url}/readyz?verbose") as answer:
         return str(answer.read().decode())
 
@@ -87,11 +87,11 @@ def test_an_older_one_can_be_chosen(backups: Folder, tmp_path: Path, capsys: pyt
     assert main.main(["admin", "verify", str(tmp_path / "data")]) == 0
     assert "intact; n1 of cluster" in capsys.readouterr().out
     assert main.main(command) == 2
-    assert "a backup is restored into an empty directory" in capsys.readouterr().err
+    assert "the directory is not empty" in capsys.readouterr().err
 
 
 class Ending(Folder):
-    """Breaks off when so many files were read."""
+    """A repository that raises KeyboardInterrupt after a given number of files have been opened."""
 
     left = 0
 
@@ -115,10 +115,10 @@ def test_it_can_be_ended_at_any_moment_and_goes_on(
             restored(ending, data, backup)
             break
         except KeyboardInterrupt:
-            with pytest.raises(ConfigError, match="is no data directory"):
-                look(data)
+            with pytest.raises(ConfigError, match="is not a data directory"):
+                inspect_data_dir(data)
     assert asked - ending.left == len(backup.files), "each file is read once"
-    assert look(data).damage == ""
+    assert inspect_data_dir(data).damage == ""
 
     moves = Path.rename
     for stop in range(4):
@@ -137,7 +137,7 @@ def test_it_can_be_ended_at_any_moment_and_goes_on(
         with pytest.raises(StorageError, match="admin restore, again"):
             DataDir.open(data)
         restored(backups, data, backup)
-        assert look(data).damage == ""
+        assert inspect_data_dir(data).damage == ""
 
 
 def test_what_was_ended_is_gone_on_with_only_by_the_same_command(
@@ -145,52 +145,52 @@ def test_what_was_ended_is_gone_on_with_only_by_the_same_command(
 ) -> None:
     first, second = operations.listed(backups).backups
     with monkeypatch.context() as ended:
-        ended.setattr("durable_streams_cluster.admin.restore._move", lambda *_: 1 / 0)
+        ended.setattr("durable_streams_cluster.admin.restore._move_into_place", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             restored(backups, tmp_path / "data", first)
     restored(backups, tmp_path / "data", second, node="other")
-    found = look(tmp_path / "data")
+    found = inspect_data_dir(tmp_path / "data")
     assert (found.node, found.damage) == ("other", "")
     held = found.held
     assert held is not None
     assert held.applied.index >= second.index
 
     with monkeypatch.context() as ended:
-        ended.setattr("durable_streams_cluster.admin.restore._move", lambda *_: 1 / 0)
+        ended.setattr("durable_streams_cluster.admin.restore._move_into_place", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             restored(backups, tmp_path / "mixed", first)
-    # Another one is wanted, and that ends while the first is done away with: what is left of it is no backup.
+    # Interrupt a different restore while it deletes the first one's files. The leftovers must not be resumed.
     with monkeypatch.context() as ended:
         ended.setattr("durable_streams_cluster.admin.restore.shutil.rmtree", lambda *_, **__: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             restored(backups, tmp_path / "mixed", second)
-    largest = max((tmp_path / "mixed").rglob("*.sst"), key=lambda each: each.stat().st_size)
+    largest = max((tmp_path / "mixed").rglob("*.sst"), key=lambda file: file.stat().st_size)
     largest.unlink()
     with monkeypatch.context() as ended:
-        ended.setattr("durable_streams_cluster.admin.restore._move", lambda *_: 1 / 0)
+        ended.setattr("durable_streams_cluster.admin.restore._move_into_place", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             restored(backups, tmp_path / "mixed", first)
-    assert look(tmp_path / "mixed" / "restoring").damage == ""
-    (tmp_path / "mixed" / "identity").write_text("somebody's")
-    with pytest.raises(ConfigError, match="has identity in it"):
+    assert inspect_data_dir(tmp_path / "mixed" / "restoring").damage == ""
+    (tmp_path / "mixed" / "identity").write_text("foreign")
+    with pytest.raises(ConfigError, match="it contains identity"):
         restored(backups, tmp_path / "mixed", first)
-    assert (tmp_path / "mixed" / "identity").read_text() == "somebody's"
+    assert (tmp_path / "mixed" / "identity").read_text() == "foreign"
 
 
 def test_one_flipped_bit_is_refused(backups: Folder, tmp_path: Path) -> None:
     backup = operations.listed(backups).backups[-1]
-    largest = max(backup.files, key=lambda each: each.size)
+    largest = max(backup.files, key=lambda file: file.size)
     kept = Folder(tmp_path / "kept")
-    for each in {each.sha256 for each in backup.files}:
-        with backups.open(f"files/{each}") as file:
+    for digest in {file.sha256 for file in backup.files}:
+        with backups.open(f"files/{digest}") as file:
             content = bytearray(file.read())
-        if each == largest.sha256:
+        if digest == largest.sha256:
             content[len(content) // 2] ^= 1
-        kept.put(f"files/{each}", io.BytesIO(content))
-    with pytest.raises(PlaceError, match=f"{largest.path} is damaged in this backup"):
+        kept.put(f"files/{digest}", io.BytesIO(content))
+    with pytest.raises(PlaceError, match=f"{largest.path} is corrupt in this backup"):
         restored(kept, tmp_path / "data", backup)
     kept.delete(f"files/{largest.sha256}")
-    with pytest.raises(PlaceError, match=f"{largest.path} is missing in this backup"):
+    with pytest.raises(PlaceError, match=f"{largest.path} is missing from this backup"):
         restored(kept, tmp_path / "data", backup)
     assert not (tmp_path / "data" / "db").exists()
 
@@ -198,7 +198,7 @@ def test_one_flipped_bit_is_refused(backups: Folder, tmp_path: Path) -> None:
 def test_a_backup_of_a_newer_build_is_refused(backups: Folder, tmp_path: Path) -> None:
     document = json.loads(operations.listed(backups).backups[-1].to_json())
     backup = operations.parse(json.dumps(document | {"feature_level": 1000, "version": "9.0"}).encode())
-    with pytest.raises(FromNewerBuild, match=r"of version 9\.0, and needs feature level 1000"):
+    with pytest.raises(FromNewerBuild, match=r"by version 9\.0 and needs feature level 1000"):
         restored(backups, tmp_path / "data", backup)
 
 
@@ -211,7 +211,7 @@ def test_a_place_that_cannot_be_written_is_told(backups: Folder, tmp_path: Path)
 def test_of_several_clusters_one_has_to_be_named(
     backups: Folder, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """One that began by itself when all was lost had the newest backup, and nothing in it."""
+    """Regression: after a total loss, a newly bootstrapped, empty cluster had the newest backup."""
     place = tmp_path / "kept"
     shutil.copytree(backups._path, place)
     newest = operations.listed(backups).backups[-1]
@@ -220,6 +220,6 @@ def test_of_several_clusters_one_has_to_be_named(
     assert main.main(["admin", "restore", str(place), str(tmp_path / "data")]) == 1
     said = capsys.readouterr().err
     assert "has backups of several clusters" in said
-    for each in (newest, empty):
-        assert f"--backup {each.id}   cluster {each.cluster}" in said
+    for backup in (newest, empty):
+        assert f"--backup {backup.id}   cluster {backup.cluster}" in said
     assert not (tmp_path / "data").exists()

@@ -1,4 +1,4 @@
-"""Taking in a node that cannot ask for itself: who is believed to wait there, and what it is told."""
+"""Adding a member on an operator's request: validation and notification of the waiting node."""
 
 import asyncio
 
@@ -21,7 +21,7 @@ ADD = MemberChangeRequest(join=pb.Member(node="n4", address="d:4439", auto_promo
 
 
 class Endpoint:
-    """n1 of c-1: the answers of the node at d:4439, and of the leader, are given."""
+    """A fake peer endpoint of n1 in cluster c-1, with scripted responses from the leader and from d:4439."""
 
     bootstrap_info = OWN
     waits_for = ""
@@ -31,15 +31,15 @@ class Endpoint:
         self.answers = list(answers)
         self.told: list[Said] = []
         self.wishes: list[tuple[Asked, str]] = []
-        self.reply = MemberChangeResponse(result=result, message="as said", members=members_to_wire([N1, N4]))
+        self.reply = MemberChangeResponse(result=result, message="scripted", members=members_to_wire([N1, N4]))
 
     async def introduce(self, address: str, said: Said) -> Said:
         assert address == "d:4439"
         self.told.append(said)
-        answer = self.answers.pop(0)
-        if isinstance(answer, ConnectionError):
-            raise answer
-        return answer
+        peer_response = self.answers.pop(0)
+        if isinstance(peer_response, ConnectionError):
+            raise peer_response
+        return peer_response
 
     async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> MemberChangeResponse:
         assert not handed_on
@@ -71,7 +71,7 @@ def test_one_that_cannot_be_told_is_a_member_nevertheless() -> None:
     endpoint = Endpoint(Said(N4.node, 4), ConnectionError("d:4439: gone"), result=MemberChangeResponse.DONE)
     reply = ask(endpoint)
     assert reply.result == MemberChangeResponse.DONE
-    assert reply.message == "n4 is a member and does not know it yet: d:4439: gone. Next step: ask for the same again"
+    assert reply.message == "n4 was added but could not be notified: d:4439: gone. Next step: repeat the command"
 
 
 @pytest.mark.parametrize(
@@ -84,19 +84,19 @@ def test_one_that_is_not_taken_in_is_told_nothing(result: "MemberChangeResponse.
 
 
 @pytest.mark.parametrize(
-    ("answer", "says"),
+    ("peer_response", "expected"),
     [
-        (ConnectionError("d:4439: refused"), "n4 cannot be reached: d:4439: refused. Next step: start it there"),
-        (Said(NodeId("n5"), 5), "at d:4439 is n5, and not n4"),
-        (Said(N4.node, 4, "c-2", (), begun=True), "n4 is of cluster c-2. Next step: start it with --join on an empty"),
-        (Said(N4.node, 4, initial=((N4.node, "d:4439"),)), "n4 waits to begin a cluster with others. Next step: start"),
+        (ConnectionError("d:4439: refused"), "cannot reach n4: d:4439: refused. Next step: start it at that address"),
+        (Said(NodeId("n5"), 5), "the node at d:4439: its name is n5, not n4"),
+        (Said(N4.node, 4, "c-2", (), begun=True), "n4 belongs to cluster c-2. Next step: start it with --join and an"),
+        (Said(N4.node, 4, initial=((N4.node, "d:4439"),)), "n4 is bootstrapping a new cluster. Next step: start"),
     ],
 )
-def test_who_does_not_wait_is_not_taken_in(answer: Said | ConnectionError, says: str) -> None:
-    endpoint = Endpoint(answer, result=MemberChangeResponse.DONE)
+def test_who_does_not_wait_is_not_taken_in(peer_response: Said | ConnectionError, expected: str) -> None:
+    endpoint = Endpoint(peer_response, result=MemberChangeResponse.DONE)
     reply = ask(endpoint)
     assert reply.result == MemberChangeResponse.REJECTED
-    assert says in reply.message
+    assert expected in reply.message
     assert endpoint.wishes == []
 
 
@@ -113,7 +113,7 @@ def test_what_nobody_can_mean() -> None:
 
 def test_before_the_node_is_of_a_cluster_there_is_nothing_to_change() -> None:
     endpoint = Endpoint(result=MemberChangeResponse.DONE)
-    endpoint.waits_for = "waits for n2 to begin the cluster"
+    endpoint.waits_for = "waiting for n2 to bootstrap"
     reply = asyncio.run(admin_service(Deferred(), endpoint).change(ADD))
     assert reply.result == MemberChangeResponse.NO_LEADER
-    assert reply.message == "this node is of no cluster yet: waits for n2 to begin the cluster"
+    assert reply.message == "this node has not joined a cluster yet: waiting for n2 to bootstrap"

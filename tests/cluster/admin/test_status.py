@@ -1,4 +1,4 @@
-"""How a node says it is, and how it gathers what the others say: who leads, who is behind, who does not answer."""
+"""Node and cluster status: leader detection, replication lag and unreachable members."""
 
 import asyncio
 from random import Random
@@ -23,7 +23,7 @@ FINE = ReadinessStatus((), draining=False)
 
 
 class Others:
-    """Answer as a test says; who is not in ``reports`` does not."""
+    """A fake peer RPC client. Nodes that are missing from ``reports`` are unreachable."""
 
     def __init__(self, **reports: NodeStatusResponse) -> None:
         self.reports = {f"h{name[1:]}:4439": report for name, report in reports.items()}
@@ -37,7 +37,7 @@ class Others:
 
 
 def one_of_four(others: Others) -> StatusReporter:
-    """n1, which has never heard from the others."""
+    """Return the reporter of n1 in a four-node cluster. n1 has never heard from its peers."""
     clock = SimulatedClock()
     kv = MemoryKv()
     identity = ReplicaIdentity(node=NodeId("n1"), initial_membership=Membership(MEMBERS), run_id=1)
@@ -64,21 +64,21 @@ def leads(name: str, term: int, committed: int, **match: int) -> NodeStatusRespo
 
 
 def test_who_keeps_how_much() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         world = await started()
         for path, owner in (("a", "x"), ("b", "x"), ("c", "y"), ("d", None)):
             await world.streams.create(replace(create(path), owner=owner))
         await world.streams.append(append("b", b"1234"))
         reports = StatusReporter(stored=STORED, driver=world.driver, readiness=lambda: FINE, rpc=None)
-        found = [(each.owner, each.streams, each.stored_bytes) for each in reports.usage("").owners]
+        found = [(usage.owner, usage.streams, usage.stored_bytes) for usage in reports.usage("").owners]
         assert found == [("x", 2, 4), ("y", 1, 0)]
-        assert [each.owner for each in reports.usage("x").owners] == ["y"]
+        assert [usage.owner for usage in reports.usage("x").owners] == ["y"]
 
-    simulate(play)
+    simulate(scenario)
 
 
 def test_a_node_alone_says_how_it_is() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         world = await started()
         await world.streams.create(create("a"))
         stored = StoredIdentity(NodeId("n1"), 7, "c-1", begun=True)
@@ -98,14 +98,14 @@ def test_a_node_alone_says_how_it_is() -> None:
             NodeStatusResponse.LEADER,
         )
         assert (said.first_index, said.last_index, said.committed_index, said.applied_index) == (1, 2, 2, 2)
-        assert (said.disk_free_bytes, said.disk_size_bytes) == (0, 0), "it has none"
+        assert (said.disk_free_bytes, said.disk_size_bytes) == (0, 0), "an in-memory node has no disk"
         assert (list(said.not_ready), said.draining) == (["disk: almost full"], True)
 
-    simulate(play)
+    simulate(scenario)
 
 
 def test_the_leader_of_the_newest_term_says_how_far_the_others_are() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         others = Others(n2=leads("n2", 4, 90, n1=1, n3=1), n3=leads("n3", 5, 50, n1=48, n2=60, n4=10))
         reply = await one_of_four(others).gather(members_only=False)
         assert (reply.leader, reply.term, reply.leader_confirmed) == ("n3", 5, False)
@@ -116,32 +116,32 @@ def test_the_leader_of_the_newest_term_says_how_far_the_others_are() -> None:
         assert [row.member.voter for row in reply.members] == [True, True, True, False]
         assert sorted(others.asked) == [(f"h{number}:4439", "c-1") for number in (2, 3, 4)]
 
-    simulate(play)
+    simulate(scenario)
 
 
 def test_a_leader_that_does_not_answer_is_known_by_those_that_follow_it() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         reply = await one_of_four(Others(n3=report("n3", 6, leader="n2"))).gather(members_only=False)
         assert (reply.leader, reply.term) == ("n2", 6)
         assert not any(row.HasField("lag") or row.HasField("match_index") for row in reply.members)
 
-    simulate(play)
+    simulate(scenario)
 
 
 def test_who_answers_in_a_members_place_is_not_that_member() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         wiped = report("n3", 1)
         wiped.instance_id = 33
         reply = await one_of_four(Others(n2=report("n9", 1), n3=wiped)).gather(members_only=False)
         assert [row.reachable for row in reply.members] == [True, False, False, False]
-        assert "n9 answers" in reply.members[1].error
-        assert "n3 answers, with data directory 33" in reply.members[2].error
+        assert "unexpected node n9" in reply.members[1].error
+        assert "unexpected node n3 with instance ID 33" in reply.members[2].error
 
-    simulate(play)
+    simulate(scenario)
 
 
 def test_only_members_are_known_without_asking_anybody_and_in_bounded_time() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         others = Others()
         reports = one_of_four(others)
         before = asyncio.get_running_loop().time()
@@ -152,4 +152,4 @@ def test_only_members_are_known_without_asking_anybody_and_in_bounded_time() -> 
         assert not reply.leader_confirmed
         assert others.asked == []
 
-    simulate(play)
+    simulate(scenario)

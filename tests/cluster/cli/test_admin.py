@@ -67,11 +67,11 @@ def report_is_for_the_same_cluster_only(peer: str, cluster: str) -> None:
 def a_node_that_cannot_ask_is_taken_in(targets: list[str], folder: Path) -> None:
     waiting = Server(folder, ["--node", "n4", "--join", f"{LOOPBACK}:1"])
     address = f"{LOOPBACK}:{waiting.ports['peer']}"
-    assert f"n4 cannot be reached: {address}: " in admin(targets, "add", f"n4={address}", code=1)
+    assert f"cannot reach n4: {address}: " in admin(targets, "add", f"n4={address}", code=1)
     process = waiting.launch()
     try:
         until_it_waits(waiting)
-        assert f"at {address} is n4, and not n5" in admin(targets, "add", f"n5={address}", code=1)
+        assert f"at {address}: its name is n4, not n5" in admin(targets, "add", f"n5={address}", code=1)
         assert admin(targets, "add", "--learner", f"n4={address}").startswith("n4 is a learner. To promote it")
         process.wait_ready()
         rows = {row["node"]: row for row in json.loads(admin(targets, "status", "-o", "json"))["members"]}
@@ -87,7 +87,7 @@ def a_node_that_cannot_ask_is_taken_in(targets: list[str], folder: Path) -> None
 def until_it_waits(server: Server) -> None:
     """Wait until the node's gRPC listener reports that it has not joined a cluster."""
     target = f"{LOOPBACK}:{server.ports['grpc']}"
-    while "this node is of no cluster yet: cannot join by" not in admin([target], "status", code=1):
+    while "this node has not joined a cluster yet: cannot join by" not in admin([target], "status", code=1):
         assert server.process is not None
         assert server.process.running
 

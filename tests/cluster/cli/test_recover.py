@@ -36,7 +36,7 @@ def recovered(monkeypatch: pytest.MonkeyPatch) -> list[Found]:
         done.append(found)
         return Recovered(found, StoredIdentity(N1, 77, "c-new", begun=True))
 
-    monkeypatch.setattr(cli_recover, "look", lambda path: Found(str(path), N1, 1, "c-old", HELD))
+    monkeypatch.setattr(cli_recover, "inspect_data_dir", lambda path: Found(str(path), N1, 1, "c-old", HELD))
     monkeypatch.setattr(cli_recover, "recover", recover)
     return done
 
@@ -80,14 +80,14 @@ def test_a_file_that_the_next_start_writes_is_a_warning(
 def test_while_one_cannot_be_read_nothing_is_offered(
     flags: list[str], recovered: list[Found], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    sound = cli_recover.look
+    sound = cli_recover.inspect_data_dir
 
     def look(path: Path) -> Found:
         if path.name != "n1":
             raise StorageError(f"cannot read {path}")
         return sound(path)
 
-    monkeypatch.setattr(cli_recover, "look", look)
+    monkeypatch.setattr(cli_recover, "inspect_data_dir", look)
     assert main(["admin", "recover", *flags, "/n1", "/n2", "/n3"], environ={}) == 1
     out, err = capsys.readouterr()
     assert (out, err) == ("", "durable-streams: error: cannot read /n2\n")

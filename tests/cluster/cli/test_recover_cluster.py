@@ -46,7 +46,7 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
         ([], "required: DIR"),
         (["x", "--yes", "c-1"], "--yes requires --unsafe"),
         (["x", "--target", "a:1"], "unrecognized arguments: --target a:1"),
-        (["nowhere"], "error: nowhere is no data directory"),
+        (["nowhere"], "error: nowhere is not a data directory"),
     ],
 )
 def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,4 +1,4 @@
-"""The service ``Streams`` over a real channel, on a node whose time is simulated."""
+"""Test harness that serves ``Streams`` over a real gRPC channel, on a node with a simulated clock."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -88,7 +88,7 @@ def grpc_server(address: Address = ANY_PORT, **overrides: Any) -> GrpcServer:
 
 
 class Served:
-    """A node, and a client of it."""
+    """A running node and a client stub connected to it."""
 
     def __init__(self, world: World, calls: StreamsHandlers, stub: Any, target: str) -> None:
         self.world, self.calls, self.stub, self.target = world, calls, stub, target
@@ -115,7 +115,7 @@ async def served(
     joined: bool = True,
     **overrides: Any,
 ) -> AsyncIterator[Served]:
-    """``certificates``: of the listener, which the stub does not speak with then."""
+    """Start a node with a gRPC listener. The stub uses plaintext, so it is unusable if ``certificates`` is set."""
     world = await started(limits=limits, traces=traces)
     if guard is not None:
         world.replace_streams(
@@ -151,7 +151,7 @@ def append(number: int, body: bytes, path: str = "s", **more: Any) -> pb.WriteRe
 async def replies(call: Any, count: int) -> dict[int, pb.WriteResponse]:
     found: dict[int, pb.WriteResponse] = {}
     while len(found) < count:
-        found |= {each.request_id: each for each in (await call.read()).responses}
+        found |= {response.request_id: response for response in (await call.read()).responses}
     return found
 
 

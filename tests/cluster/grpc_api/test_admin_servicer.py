@@ -1,4 +1,4 @@
-"""The listener for clients: what becomes of an answer, and of none."""
+"""The ``Admin`` servicer: responses, error mapping and listener errors."""
 
 import asyncio
 import socket
@@ -17,7 +17,7 @@ from tests.cluster.transport.harness import run
 
 
 class Answers:
-    """What a test says, and what it was asked."""
+    """A fake ``Admin`` implementation that records its calls and can be set to fail."""
 
     def __init__(self) -> None:
         self.members_only: list[bool] = []
@@ -37,7 +37,7 @@ class Answers:
 
 
 def test_answers_and_refusals() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         answers = Answers()
         listener = grpc_server(admin=answers)
         await listener.start()
@@ -46,8 +46,8 @@ def test_answers_and_refusals() -> None:
                 stub = AdminStub(channel)
                 assert (await stub.Status(StatusRequest(members_only=True))).cluster == "c-1"
                 assert (await stub.ChangeMembership(MemberChangeRequest(remove="n2"))).message == "n2"
-                answers.failure = Unavailable("this node is of no cluster yet: it starts")
-                with pytest.raises(grpc.aio.AioRpcError, match="it starts") as refused:
+                answers.failure = Unavailable("this node has not joined a cluster yet: starting up")
+                with pytest.raises(grpc.aio.AioRpcError, match="starting up") as refused:
                     await stub.Status(StatusRequest())
                 assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
                 answers.failure = ValueError("a node has no name")
@@ -62,25 +62,25 @@ def test_answers_and_refusals() -> None:
             await listener.stop()
         assert answers.members_only == [True, False]
 
-    run(play())
+    run(scenario())
 
 
 def test_an_address_in_use_is_a_matter_of_configuration() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         with socket.create_server(("127.0.0.1", 0)) as taken:
             address = Address("127.0.0.1", taken.getsockname()[1])
             with pytest.raises(ConfigError, match=f"grpc: cannot listen on {address}: the address is in use"):
                 await grpc_server(address).start()
 
-    run(play())
+    run(scenario())
 
 
 def test_a_node_that_stays_alone_changes_nothing() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         operating = unjoined_admin()
         reply = await operating.change(MemberChangeRequest(remove="n1"))
         assert (reply.result, "--in-memory" in reply.message) == (MemberChangeResponse.REJECTED, True)
-        with pytest.raises(Unavailable, match="this node is of no cluster yet: it starts"):
+        with pytest.raises(Unavailable, match="this node has not joined a cluster yet: starting up"):
             await operating.status(members_only=False)
 
-    asyncio.run(play())
+    asyncio.run(scenario())

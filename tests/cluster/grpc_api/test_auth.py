@@ -1,4 +1,4 @@
-"""The listener for clients, when it knows who asks."""
+"""Authentication and authorization on the gRPC listener."""
 
 import asyncio
 from collections.abc import Callable
@@ -27,7 +27,7 @@ START = "-1"
 
 
 async def nothing(_: str) -> bytes:
-    raise OSError("nobody is asked")
+    raise OSError("unexpected JWKS fetch")
 
 
 def guard() -> Guard:
@@ -82,7 +82,7 @@ async def test_what_gateways_keep_for_themselves_takes_a_grant_of_its_own() -> N
 @pytest.mark.slow
 @looped
 async def test_a_client_gets_a_new_token_before_the_old_one_ends() -> None:
-    """Its calls that go on and on are made anew then, and nothing of them is refused."""
+    """The client reopens its long-lived calls with the new token, and no request is rejected."""
     minted: list[str] = []
 
     def fresh() -> str:
@@ -127,7 +127,7 @@ async def test_a_client_whose_token_is_not_believed_any_more_is_told() -> None:
 
 @looped
 async def test_a_client_whose_key_is_withdrawn_goes_on_with_its_new_one() -> None:
-    """Also what it sends before it hears that its call ends, which it began with the old one."""
+    """This includes requests sent on the old call before the client learns that it is draining."""
     known, new = guard(), SIGNING[::-1]
     signing = [SIGNING]
 
@@ -145,7 +145,7 @@ async def test_a_client_whose_key_is_withdrawn_goes_on_with_its_new_one() -> Non
 
 @looped
 async def test_rules_that_change_again_and_again_harm_no_append() -> None:
-    """Each of these is sent once only: what a call that ends does not answer is lost to who sent it."""
+    """These appends are never retried, so a request that a draining call leaves unanswered would fail."""
     known = guard()
     async with served(guard=known) as it, Client(it.target, token=tokens.mint(SIGNING, allow=["all:*"])) as client:
         stream = client.stream("s", content_type="text/plain")
@@ -177,7 +177,7 @@ async def test_operators_are_known_and_probes_need_not_be(tmp_path: Path) -> Non
             await Admin([it.target], 5, tokens.mint(SIGNING, allow=["all:*"]), tls).status()
         with pytest.raises(AdminError, match="allows admin; none was sent"):
             await Admin([it.target], 5, None, tls).status()
-        with pytest.raises(AdminError, match="is of no cluster yet"):
+        with pytest.raises(AdminError, match="has not joined a cluster yet"):
             await Admin([it.target], 5, tokens.mint(SIGNING, allow=["admin"]), tls).status()
         async with Client(it.target, token=tokens.mint(SIGNING, allow=["all:*"]), tls=tls) as client:
             await client.stream("s", content_type="text/plain").create()

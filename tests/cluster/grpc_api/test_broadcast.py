@@ -1,4 +1,4 @@
-"""Gateways hear what is said at the node that they call, and it hears them (``Broadcast``)."""
+"""The ``Broadcast`` RPC between gateways and a node."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -13,7 +13,7 @@ from tests.support.virtual_time_node import settle
 
 
 class Gateway:
-    """One call of it."""
+    """A gateway with one open ``Broadcast`` call."""
 
     def __init__(self, target: str) -> None:
         self.transport = GrpcTransport([target])
@@ -38,18 +38,18 @@ async def test_gateways_hear_each_other_and_the_node() -> None:
         first, second = asyncio.ensure_future(anext(one.heard)), asyncio.ensure_future(anext(other.heard))
         one.said.put_nowait([("a", b"one"), ("b", b"two")])
         assert [await here.get(), await here.get()] == [("a", b"one"), ("b", b"two")]
-        while not second.done():  # It may have called after that was said.
+        while not second.done():  # The second gateway may have connected after the first messages were published.
             node.calls._broadcaster.publish(here, "c", b"three")
             await asyncio.wait([second], timeout=0.05)
         assert second.result()[-1] == ("c", b"three")
         assert ("c", b"three") in await first
-        assert here.empty(), "nobody hears himself"
+        assert here.empty(), "a publisher must not receive its own messages"
         node.calls.drain()
-        assert all([each == [("c", b"three")] async for each in one.heard]), "it ends"
+        assert all([batch == [("c", b"three")] async for batch in one.heard]), "the call must end"
         assert set(node.calls._broadcaster._subscribers) == {here}
         one.said.put_nowait([("a", b"four")])
         await settle()
-        assert one.said.qsize() == 1, "nobody takes it for a call that has ended"
+        assert one.said.qsize() == 1, "an ended call must not consume messages"
         await one.aclose()
         await other.aclose()
 

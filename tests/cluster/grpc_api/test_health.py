@@ -1,4 +1,4 @@
-"""What gRPC's own tools ask of a node, over a real channel: whether it is ready, and what it serves."""
+"""The standard health and reflection services, over a real gRPC channel."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -22,7 +22,7 @@ SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERV
 
 
 class Probed:
-    """A listener for clients whose readiness, and whose next look at it, is for the test to say."""
+    """A gRPC listener whose readiness and poll timing the test controls."""
 
     def __init__(self) -> None:
         self.ready = False
@@ -55,43 +55,43 @@ async def probed() -> AsyncIterator[Probed]:
 
 @pytest.mark.parametrize("service", ["", STREAMS])
 def test_a_check_says_how_it_is_now(service: str) -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with probed() as it:
             for it.ready in (False, True, False):
                 assert await it.check(service) == (SERVING if it.ready else NOT_SERVING)
 
-    run(play())
+    run(scenario())
 
 
 def test_what_has_no_health_is_not_found_and_not_forgotten() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with probed() as it:
             with pytest.raises(grpc.aio.AioRpcError) as unknown:
                 await it.check(ADMIN)
             assert unknown.value.code() is grpc.StatusCode.NOT_FOUND
-            watch = it.watch("nobody")
+            watch = it.watch("unknown")
             assert (await watch.read()).status == HealthCheckResponse.SERVICE_UNKNOWN
             await it.listener.stop(1.0)
             assert await watch.read() is grpc.aio.EOF
 
-    run(play())
+    run(scenario())
 
 
 def test_who_watches_is_told_of_each_change_by_the_next_look() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with probed() as it:
             watches = [it.watch(), it.watch(STREAMS)]
             for it.ready in (False, True, False):
                 it.looks.release()
                 assert [(await watch.read()).status for watch in watches] == [SERVING if it.ready else NOT_SERVING] * 2
 
-    run(play())
+    run(scenario())
 
 
 def test_one_that_leaves_takes_nothing_from_the_others() -> None:
-    """In grpcio-health-checking 1.76 the others hear nothing any more."""
+    """In grpcio-health-checking 1.76, the remaining watchers stop receiving updates."""
 
-    async def play() -> None:
+    async def scenario() -> None:
         async with probed() as it:
             stays, leaves = it.watch(), it.watch()
             for watch in (stays, leaves):
@@ -102,13 +102,13 @@ def test_one_that_leaves_takes_nothing_from_the_others() -> None:
             it.looks.release()
             assert (await stays.read()).status == SERVING
 
-    run(play())
+    run(scenario())
 
 
 def test_a_change_that_a_check_saw_first_is_told_to_who_watches() -> None:
-    """The look behind it would find nothing new."""
+    """The next poll sees no change, so ``Check`` itself must notify the watchers."""
 
-    async def play() -> None:
+    async def scenario() -> None:
         async with probed() as it:
             watch = it.watch()
             assert (await watch.read()).status == NOT_SERVING
@@ -116,11 +116,11 @@ def test_a_change_that_a_check_saw_first_is_told_to_who_watches() -> None:
             assert await it.check() == SERVING
             assert (await watch.read()).status == SERVING
 
-    run(play())
+    run(scenario())
 
 
 def test_who_watches_is_told_the_end_and_does_not_hold_it_up() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with probed() as it:
             it.ready = True
             watch = it.watch()
@@ -130,32 +130,32 @@ def test_who_watches_is_told_the_end_and_does_not_hold_it_up() -> None:
             assert await watch.read() is grpc.aio.EOF
             assert await watch.code() is grpc.StatusCode.OK
 
-    run(play())
+    run(scenario())
 
 
 def test_reflection_lists_the_services_and_describes_their_messages() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with probed() as it:
             asks: Any = ServerReflectionStub(it.channel)
             call = asks.ServerReflectionInfo(iter([ServerReflectionRequest(list_services="")]))
             listed = (await call.read()).list_services_response.service
             health, reflection = "grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"
-            assert sorted(each.name for each in listed) == [ADMIN, STREAMS, health, reflection]
+            assert sorted(service.name for service in listed) == [ADMIN, STREAMS, health, reflection]
 
-    run(play())
+    run(scenario())
 
 
 def test_a_tool_finds_out_by_reflection_how_to_ask() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with probed() as it:
             target = f"127.0.0.1:{it.listener.port}"
 
-            def look() -> set[str]:
+            def list_methods() -> set[str]:
                 with grpc.insecure_channel(target) as channel:
                     found = ProtoReflectionDescriptorDatabase(channel)
                     file = found.FindFileContainingSymbol(STREAMS)
                     return {method.name for method in file.service[0].method}
 
-            assert {"Create", "Append", "Follow", "Write"} <= await asyncio.to_thread(look)
+            assert {"Create", "Append", "Follow", "Write"} <= await asyncio.to_thread(list_methods)
 
-    run(play())
+    run(scenario())

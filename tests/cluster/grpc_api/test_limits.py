@@ -1,4 +1,4 @@
-"""What nobody waits for has bounds: requests that do not end, replies that are not taken."""
+"""Limits for slow clients: requests that never complete and responses that are never read."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -18,11 +18,11 @@ REQUEST = pb.HeadRequest(path="s")
 
 
 class Ended(Exception):
-    """As of ``abort``."""
+    """Raised by the fake context's ``abort``."""
 
 
 class Context:
-    """One call: the request comes when it is told to."""
+    """A fake call context. The request arrives when the test resolves its future."""
 
     def __init__(self) -> None:
         self.request: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -50,63 +50,63 @@ async def at_once(size: int, sending: Awaitable[None]) -> bool:
 async def handler_of(bounds: Bounds, method: str = "/x/Head") -> Any:
     handler = grpc.unary_unary_rpc_method_handler(reply_to)  # type: ignore[arg-type]
 
-    async def found(details: object) -> Any:
+    async def continuation(details: object) -> Any:
         return handler
 
-    return await bounds.intercept_service(found, SimpleNamespace(method=method))  # type: ignore[arg-type]
+    return await bounds.intercept_service(continuation, SimpleNamespace(method=method))  # type: ignore[arg-type]
 
 
 def test_requests_that_arrive_slowly_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever sent the first half of many large ones could fill the memory of a node, without a token."""
-    monkeypatch.setattr(limits, "AT_ONCE_S", 0)
+    """Otherwise an unauthenticated client could exhaust the node's memory with many half-sent large requests."""
+    monkeypatch.setattr(limits, "SLOW_REQUEST_THRESHOLD_S", 0)
 
-    async def play() -> None:
+    async def scenario() -> None:
         bounds = Bounds(2, (), at_once)
         call = (await handler_of(bounds)).stream_unary
         contexts = [Context() for _ in range(2)]
-        slow = [asyncio.create_task(call(None, each)) for each in contexts]
+        slow = [asyncio.create_task(call(None, context)) for context in contexts]
         await until(lambda: bounds._arriving == 2)
         with pytest.raises(Ended, match="RESOURCE_EXHAUSTED"):
             await call(None, Context())
-        for each in contexts:
-            each.request.set_result(REQUEST)
-        assert [each.next_offset for each in await asyncio.gather(*slow)] == ["s", "s"]
+        for context in contexts:
+            context.request.set_result(REQUEST)
+        assert [page.next_offset for page in await asyncio.gather(*slow)] == ["s", "s"]
         assert bounds._arriving == 0
-        monkeypatch.setattr(limits, "ARRIVES_S", 0)
+        monkeypatch.setattr(limits, "SLOW_REQUEST_TIMEOUT_S", 0)
         late = Context()
         with pytest.raises(Ended, match="DEADLINE_EXCEEDED"):
             await call(None, late)
         assert late.request.cancelled()
 
-    run(play())
+    run(scenario())
 
 
 def test_a_call_without_a_request_ends() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         context = Context()
         context.request.set_result(grpc.aio.EOF)
         with pytest.raises(Ended, match="INTERNAL"):
             await (await handler_of(Bounds(1, (), at_once))).stream_unary(None, context)
 
-    run(play())
+    run(scenario())
 
 
 def test_a_large_reply_counts_until_it_is_taken() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         counted = []
 
-        def taking(taken: bool) -> Callable[[int, Awaitable[None]], Awaitable[bool]]:
-            async def sent(size: int, sending: Awaitable[None]) -> bool:
+        def make_sender(taken: bool) -> Callable[[int, Awaitable[None]], Awaitable[bool]]:
+            async def send(size: int, sending: Awaitable[None]) -> bool:
                 counted.append(size)
                 await sending
                 return taken
 
-            return sent
+            return send
 
         for taken in (True, False):
             context = Context()
             context.request.set_result(REQUEST)
-            call = (await handler_of(Bounds(1, ("/x/Read",), taking(taken)), "/x/Read")).stream_stream
+            call = (await handler_of(Bounds(1, ("/x/Read",), make_sender(taken)), "/x/Read")).stream_stream
             if taken:
                 await call(None, context)
             else:
@@ -115,4 +115,4 @@ def test_a_large_reply_counts_until_it_is_taken() -> None:
             assert context.sent == [pb.Page(next_offset="s")]
         assert counted == [pb.Page(next_offset="s").ByteSize()] * 2
 
-    run(play())
+    run(scenario())

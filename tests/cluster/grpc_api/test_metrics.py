@@ -1,4 +1,4 @@
-"""Calls over gRPC are counted."""
+"""Metrics of gRPC calls."""
 
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.grpc_api.harness import START, error_of, served
@@ -7,7 +7,7 @@ from tests.cluster.transport.harness import run
 
 
 def test_calls_are_counted_by_how_they_ended() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             await it.create()
             await error_of(it.stub.Read(pb.ReadRequest(path="elsewhere")))
@@ -24,4 +24,4 @@ def test_calls_are_counted_by_how_they_ended() -> None:
                 ("Follow", "CANCELLED"): 1,
             }
 
-    run(play())
+    run(scenario())

@@ -1,4 +1,4 @@
-"""The service ``Streams`` over a real channel, on a node whose time is simulated."""
+"""The ``Streams`` service over a real gRPC channel, on a node with a simulated clock."""
 
 import asyncio
 from dataclasses import replace
@@ -18,7 +18,7 @@ from tests.cluster.transport.harness import run
 
 
 def test_the_life_of_a_stream() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             made = await it.create(ttl_s=60)
             assert (made.existed, made.content_type, made.next_offset, made.ttl_s) == (False, "text/plain", START, 60)
@@ -42,11 +42,11 @@ def test_the_life_of_a_stream() -> None:
             assert (code, error.code) == (grpc.StatusCode.NOT_FOUND, pb.Error.NOT_FOUND)
             assert it.world.metrics.appends == 2
 
-    run(play())
+    run(scenario())
 
 
 def test_json_is_flattened_and_forks_inherit() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             await it.create("j", "application/json", body=b"[1, 2]")
             await it.append(b'{"a": 3}', "j", "application/json")
@@ -60,25 +60,25 @@ def test_json_is_flattened_and_forks_inherit() -> None:
             assert (await it.stub.Delete(pb.DeleteRequest(path="j"))).soft
             assert (await error_of(it.read("j")))[1].code == pb.Error.DELETED
 
-    run(play())
+    run(scenario())
 
 
 def test_streams_are_listed_by_path() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             for path in ("b/2", "a/1", "b/1", "b/3"):
                 await it.create(path)
             listed = await it.stub.List(pb.ListRequest(prefix="b/", limit=2))
-            assert ([each.path for each in listed.streams], listed.next) == (["b/1", "b/2"], "b/2")
+            assert ([stream.path for stream in listed.streams], listed.next) == (["b/1", "b/2"], "b/2")
             rest = await it.stub.List(pb.ListRequest(prefix="b/", limit=2, after=listed.next))
-            assert ([each.path for each in rest.streams], rest.next) == (["b/3"], "")
+            assert ([stream.path for stream in rest.streams], rest.next) == (["b/3"], "")
             assert len((await it.stub.List(pb.ListRequest())).streams) == 4
 
-    run(play())
+    run(scenario())
 
 
 def test_a_producers_batch_is_stored_once() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             await it.create()
             first = await it.append(b"x", producer=pb.Producer(id="me", epoch=1, seq=0))
@@ -93,13 +93,13 @@ def test_a_producers_batch_is_stored_once() -> None:
             _, start = await error_of(it.append(b"x", producer=pb.Producer(id="me", epoch=2, seq=3)))
             assert (start.code, start.expected_seq, start.received_seq) == (pb.Error.SEQUENCE_GAP, 0, 3)
 
-    run(play())
+    run(scenario())
 
 
 BAD = [
     (pb.AppendRequest(path="s", body=b"x"), pb.Error.BAD_REQUEST, "content_type is missing"),
     (pb.AppendRequest(path="s", body=b"x", content_type="text"), pb.Error.BAD_REQUEST, "content_type must be"),
-    (pb.AppendRequest(path="s"), pb.Error.BAD_REQUEST, "body is empty; only a request with close may be"),
+    (pb.AppendRequest(path="s"), pb.Error.BAD_REQUEST, "body must not be empty unless close is set"),
     (pb.AppendRequest(path="s//t"), pb.Error.BAD_REQUEST, "path has an empty segment"),
     (pb.AppendRequest(path="x" * 1025), pb.Error.PATH_TOO_LONG, "path is longer than 1024 bytes"),
     (
@@ -125,7 +125,7 @@ BAD = [
     (
         pb.AppendRequest(path="s", close=True, producer=pb.Producer(id="\u0100")),
         pb.Error.BAD_REQUEST,
-        "producer.id has characters",
+        "producer.id must contain only Latin-1",
     ),
     (
         pb.AppendRequest(path="s", close=True, producer=pb.Producer(id="a", seq=2**53)),
@@ -146,7 +146,7 @@ BAD = [
     (pb.CreateRequest(path="t", ttl_s=1, expires_at_ms=1), pb.Error.BAD_REQUEST, "ttl_s and expires_at_ms exclude"),
     (pb.CreateRequest(path="t", ttl_s=2**40), pb.Error.BAD_REQUEST, "ttl_s must be an integer from 0 to 315360000"),
     (pb.CreateRequest(path="t", expires_at_ms=2**60), pb.Error.BAD_REQUEST, "expires_at_ms lies, in UTC"),
-    (pb.CreateRequest(path="s", content_type="text/html"), pb.Error.CONFIG_MISMATCH, "a different Content-Type"),
+    (pb.CreateRequest(path="s", content_type="text/html"), pb.Error.CONFIG_MISMATCH, "with a different Content-Type"),
     (pb.CreateRequest(path="t", fork=pb.Fork(source="no")), pb.Error.SOURCE_NOT_FOUND, "no stream at fork.source"),
     (pb.CreateRequest(path="t", fork=pb.Fork(source="s", offset="7")), pb.Error.BAD_REQUEST, "fork.offset must be"),
     (pb.CreateRequest(path="t", fork=pb.Fork(source="")), pb.Error.BAD_REQUEST, "fork.source is empty"),
@@ -154,14 +154,14 @@ BAD = [
     (pb.ReadRequest(path="s", offset=f"{9:016d}_{9:016d}"), pb.Error.OFFSET_GONE, "read from -1"),
     (pb.FollowRequest(path="no"), pb.Error.NOT_FOUND, "create it first"),
     (pb.ListRequest(limit=1001), pb.Error.BAD_REQUEST, "limit must be a number from 1 to 1000"),
-    (pb.ListRequest(prefix="\0"), pb.Error.BAD_REQUEST, "prefix has a control character"),
+    (pb.ListRequest(prefix="\0"), pb.Error.BAD_REQUEST, "prefix must not contain control characters"),
     (pb.HeadRequest(path="no"), pb.Error.NOT_FOUND, "no stream at this path"),
 ]
 
 
-@pytest.mark.parametrize(("request_", "code", "says"), BAD, ids=[str(number) for number in range(len(BAD))])
-def test_bad_input_gets_a_precise_error(request_: Any, code: int, says: str) -> None:
-    async def play() -> None:
+@pytest.mark.parametrize(("request_", "code", "expected"), BAD, ids=[str(number) for number in range(len(BAD))])
+def test_bad_input_gets_a_precise_error(request_: Any, code: int, expected: str) -> None:
+    async def scenario() -> None:
         async with served() as it:
             await it.create()
             await it.create("j", "application/json")
@@ -170,7 +170,7 @@ def test_bad_input_gets_a_precise_error(request_: Any, code: int, says: str) -> 
             call = method(request_)
             status, error = await error_of(call.read() if isinstance(request_, pb.FollowRequest) else call)
             assert error.code == code, error
-            assert says in error.message
+            assert expected in error.message
             assert not error.retryable
             assert status not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNKNOWN)
             if isinstance(request_, pb.AppendRequest):
@@ -181,20 +181,20 @@ def test_bad_input_gets_a_precise_error(request_: Any, code: int, says: str) -> 
                 (reply,) = (await written.read()).responses
                 assert (reply.request_id, reply.error) == (7, error)
 
-    run(play())
+    run(scenario())
 
 
 def test_a_node_that_is_of_no_cluster_yet_says_so() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served(joined=False) as it:
-            with pytest.raises(grpc.aio.AioRpcError, match="of no cluster yet"):
+            with pytest.raises(grpc.aio.AioRpcError, match="has not joined a cluster yet"):
                 await it.stub.WatchTopology(pb.TopologyRequest()).read()
             code, error = await error_of(it.create())
             assert (code, error.code) == (grpc.StatusCode.UNAVAILABLE, pb.Error.UNAVAILABLE)
             assert (error.retryable, error.maybe_applied) == (True, False)
-            assert "of no cluster yet" in error.message
+            assert "has not joined a cluster yet" in error.message
 
-    run(play())
+    run(scenario())
 
 
 # --- Follow.
@@ -209,7 +209,7 @@ async def pages(call: Any, count: int) -> list[tuple[list[bytes], bool, bool]]:
 
 
 def test_a_follower_gets_what_is_there_and_then_what_comes() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             await it.create()
             await it.append(b"1")
@@ -225,11 +225,11 @@ def test_a_follower_gets_what_is_there_and_then_what_comes() -> None:
             assert await call.code() is grpc.StatusCode.OK
             assert it.world.metrics.live_readers["follow"] == 0
 
-    run(play())
+    run(scenario())
 
 
 def test_a_follower_of_what_is_new_is_told_where_that_begins() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             await it.create()
             before = await it.append(b"1")
@@ -239,11 +239,11 @@ def test_a_follower_of_what_is_new_is_told_where_that_begins() -> None:
             await it.append(b"2")
             assert await pages(call, 1) == [([b"2"], True, False)]
 
-    run(play())
+    run(scenario())
 
 
 def test_a_follower_is_told_that_the_stream_is_gone_also_if_another_takes_its_place() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             await it.create()
             call = it.stub.Follow(pb.FollowRequest(path="s"))
@@ -251,11 +251,11 @@ def test_a_follower_is_told_that_the_stream_is_gone_also_if_another_takes_its_pl
             await asyncio.gather(it.stub.Delete(pb.DeleteRequest(path="s")), it.create())
             assert (await error_of(call.read()))[1].code == pb.Error.NOT_FOUND
 
-    run(play())
+    run(scenario())
 
 
 def test_a_node_that_drains_sends_followers_and_writers_away_with_all_there_is() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             await it.create()
             call = it.stub.Follow(pb.FollowRequest(path="s"))
@@ -267,8 +267,9 @@ def test_a_node_that_drains_sends_followers_and_writers_away_with_all_there_is()
             it.calls.drain()
             assert (await error_of(call.read()))[1].code == pb.Error.UNAVAILABLE
             assert (await writes.read()).draining
-            await writes.write(pb.WriteRequestBatch(requests=[append(2, b"2")]))  # It did not know yet.
-            assert [each.request_id for each in (await writes.read()).responses] == [2]
+            # Sent before the client saw the notice.
+            await writes.write(pb.WriteRequestBatch(requests=[append(2, b"2")]))
+            assert [response.request_id for response in (await writes.read()).responses] == [2]
             await writes.done_writing()
             assert await writes.read() is grpc.aio.EOF
             late = it.stub.Follow(pb.FollowRequest(path="s"))
@@ -276,13 +277,13 @@ def test_a_node_that_drains_sends_followers_and_writers_away_with_all_there_is()
             assert (await error_of(late.read()))[1].code == pb.Error.UNAVAILABLE
             assert (await error_of(it.stub.Write().read()))[1].code == pb.Error.UNAVAILABLE
 
-    run(play())
+    run(scenario())
 
 
 def test_a_reader_that_takes_nothing_is_sent_away() -> None:
     limits = replace(LIMITS, max_unsent_bytes=400 * KIB, write_timeout_s=5.0)
 
-    async def play() -> None:
+    async def scenario() -> None:
         async with served(limits) as it:
             budget = it.world.app.budget
             await it.create()
@@ -292,13 +293,13 @@ def test_a_reader_that_takes_nothing_is_sent_away() -> None:
             await until(lambda: budget.unsent_bytes > 0)
             await until(lambda: budget.unsent_bytes == 0)
             assert list((await it.read(max_bytes=1)).bodies) == [b"x" * 250 * KIB]
-            for each in stalled:
-                while isinstance(got := await taken(each), pb.Page):
+            for call in stalled:
+                while isinstance(got := await taken(call), pb.Page):
                     pass
                 assert got.code in (pb.Error.UNAVAILABLE, pb.Error.OVERLOADED)
                 assert got.retryable
 
-    run(play())
+    run(scenario())
 
 
 async def taken(call: Any) -> pb.Page | pb.Error:
@@ -313,46 +314,46 @@ async def taken(call: Any) -> pb.Page | pb.Error:
 def test_many_small_appends_make_a_page_that_is_larger_than_its_data() -> None:
     limits = replace(Limits(), max_append_bytes=MIB)
 
-    async def play() -> None:
+    async def scenario() -> None:
         async with served(limits) as it:
             await it.create()
             call = it.stub.Write()
             for batch in range(110):
                 await call.write(
-                    pb.WriteRequestBatch(requests=[append(500 * batch + each, b"x" * 20) for each in range(500)])
+                    pb.WriteRequestBatch(requests=[append(500 * batch + index, b"x" * 20) for index in range(500)])
                 )
             await replies(call, 55_000)
             assert len((await it.read()).bodies) > 50_000
 
-    run(play())
+    run(scenario())
 
 
 def test_clients_are_told_which_nodes_there_are_and_who_leads_until_the_node_goes() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             group = it.world.driver.replica
             own = group.core.membership.nodes[0]
             call = it.stub.WatchTopology(pb.TopologyRequest())
             told = await call.read()
             assert (told.cluster, told.node, told.leader) == ("c-1", own, own)
-            assert [(each.name, each.target) for each in told.nodes] == [(own, it.target)]
-            # Of what has not changed nothing is told; of what has, at once.
+            assert [(member.name, member.target) for member in told.nodes] == [(own, it.target)]
+            # An unchanged topology is not sent again. A change is sent immediately.
             for watch in it.world.driver._ready_loop._listeners:
                 watch(LeaderChanged(None, Term(9)))
             it.calls._joined.topology._client_address = "10.0.0.1:2"
             for watch in it.world.driver._ready_loop._listeners:
                 watch(LeaderChanged(None, Term(9)))
-            assert [each.target for each in (await call.read()).nodes] == ["10.0.0.1:2"]
+            assert [member.target for member in (await call.read()).nodes] == ["10.0.0.1:2"]
             it.calls.drain()
             with pytest.raises(grpc.aio.AioRpcError, match="ask another one"):
                 await call.read()
 
-    run(play())
+    run(scenario())
 
 
 @pytest.mark.slow
 def test_a_gateway_may_follow_thousands_of_streams_on_one_connection() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             await it.create()
             calls = [it.stub.Follow(pb.FollowRequest(path="s", offset="now")) for _ in range(1_200)]
@@ -362,4 +363,4 @@ def test_a_gateway_may_follow_thousands_of_streams_on_one_connection() -> None:
             for page in await asyncio.gather(*(call.read() for call in calls)):
                 assert list(page.bodies) == [b"x"]
 
-    run(play())
+    run(scenario())

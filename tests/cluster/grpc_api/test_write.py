@@ -1,4 +1,4 @@
-"""Write: many requests on one call, in their order, answered in batches."""
+"""The ``Write`` RPC: ordering, backpressure and draining."""
 
 import asyncio
 from types import SimpleNamespace
@@ -10,7 +10,7 @@ import pytest
 from durable_streams_cluster.api.future import Answer
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import KIB
-from durable_streams_cluster.grpc_api.write import MAX_OPEN, MAX_REPLIES, WriteCall
+from durable_streams_cluster.grpc_api.write import MAX_REPLIES, MAX_UNANSWERED, WriteCall
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.grpc_api.harness import Served, append, replies, served
 from tests.cluster.http_server.harness import until
@@ -19,7 +19,7 @@ from tests.cluster.transport.harness import run
 
 @pytest.mark.slow
 def test_one_message_of_very_many_requests_waits_for_its_reader() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             call = it.stub.Write()
             await call.write(pb.WriteRequestBatch.FromString(b"\x0a\x00" * 200_000))
@@ -28,14 +28,14 @@ def test_one_message_of_very_many_requests_waits_for_its_reader() -> None:
             for _ in range(2000):
                 most = max(most, len(writing._replies))
                 await asyncio.sleep(0)
-            assert most <= MAX_OPEN + 1
+            assert most <= MAX_UNANSWERED + 1
             found = 0
             while found < 200_000:
                 message = await call.read()
                 assert len(message.responses) <= MAX_REPLIES
                 found += len(message.responses)
 
-    run(play())
+    run(scenario())
 
 
 async def one(it: Served) -> Any:
@@ -44,12 +44,12 @@ async def one(it: Served) -> Any:
 
 
 def test_writes_of_one_call_happen_in_their_order() -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             call = it.stub.Write()
             create = pb.WriteRequest(request_id=1, create=pb.CreateRequest(path="s", content_type="text/plain"))
             await call.write(
-                pb.WriteRequestBatch(requests=[create, *(append(2 + each, b"%d;" % each) for each in range(250))])
+                pb.WriteRequestBatch(requests=[create, *(append(2 + index, b"%d;" % index) for index in range(250))])
             )
             await call.write(pb.WriteRequestBatch(requests=[append(300, b"x", "no"), pb.WriteRequest(request_id=301)]))
             await call.write(
@@ -66,46 +66,48 @@ def test_writes_of_one_call_happen_in_their_order() -> None:
             ends = [got[number].append.next_offset for number in [*range(2, 252), 302, 303]]
             assert ends == sorted(ends)
             page = await it.read()
-            assert b"".join(page.bodies) == b"".join(b"%d;" % each for each in range(250)) + b"y" * 290 * KIB + b"z"
+            assert b"".join(page.bodies) == b"".join(b"%d;" % index for index in range(250)) + b"y" * 290 * KIB + b"z"
             delete = pb.WriteRequest(request_id=1, delete=pb.DeleteRequest(path="s"))
             again = it.stub.Write(iter([pb.WriteRequestBatch(requests=[delete, append(2, b"x")])]))
             last = await replies(again, 2)
             assert last[1].WhichOneof("result") == "delete"
             assert last[2].error.code == pb.Error.NOT_FOUND
 
-    run(play())
+    run(scenario())
 
 
 def test_more_than_may_be_under_way_waits_and_what_is_refused_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("durable_streams_cluster.grpc_api.write.MAX_OPEN", 4)
+    monkeypatch.setattr("durable_streams_cluster.grpc_api.write.MAX_UNANSWERED", 4)
 
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             await it.create()
             it.world.disk.hold = True
             call = it.stub.Write()
             for number in range(1, 4):
-                await call.write(pb.WriteRequestBatch(requests=[append(10 * number + each, b".") for each in range(5)]))
+                await call.write(
+                    pb.WriteRequestBatch(requests=[append(10 * number + index, b".") for index in range(5)])
+                )
             await until(lambda: it.world.driver.admission.waiting == 5)
             it.world.disk.release()
             got = await replies(call, 15)
-            assert all(each.WhichOneof("result") == "append" for each in got.values())
+            assert all(response.WhichOneof("result") == "append" for response in got.values())
             assert it.world.driver.admission.waiting == 0
 
-    run(play())
+    run(scenario())
 
 
 def test_what_a_call_that_ends_has_not_answered_was_not_begun(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients send that again. While nothing committed, some of it was begun all the same, and stored twice."""
-    monkeypatch.setattr("durable_streams_cluster.grpc_api.write.MAX_OPEN", 4)
-    monkeypatch.setattr("durable_streams_cluster.grpc_api.write.LEAVE_S", 0)
+    """Regression: with commits stalled, unanswered requests were submitted, so the client's resend duplicated them."""
+    monkeypatch.setattr("durable_streams_cluster.grpc_api.write.MAX_UNANSWERED", 4)
+    monkeypatch.setattr("durable_streams_cluster.grpc_api.write.DRAIN_TIMEOUT_S", 0)
 
-    async def play() -> None:
+    async def scenario() -> None:
         async with served() as it:
             await it.create()
             it.world.disk.hold = True
             call = it.stub.Write()
-            await call.write(pb.WriteRequestBatch(requests=[append(1 + each, b".") for each in range(10)]))
+            await call.write(pb.WriteRequestBatch(requests=[append(1 + index, b".") for index in range(10)]))
             await until(lambda: it.world.driver.admission.waiting == 5)
             (writing,) = await one(it)
             writing.end()
@@ -114,19 +116,19 @@ def test_what_a_call_that_ends_has_not_answered_was_not_begun(monkeypatch: pytes
             it.world.disk.hold = False
             answered = []
             while isinstance(message := await call.read(), pb.WriteResponseBatch):
-                answered += [each.request_id for each in message.responses]
+                answered += [response.request_id for response in message.responses]
             assert answered == [1, 2, 3, 4, 5]
             assert len((await it.read()).bodies) == len(answered)
 
-    run(play())
+    run(scenario())
 
 
 def test_what_breaks_a_rule_is_told_so_also_when_that_is_found_later() -> None:
-    """What had to wait for its stream to be made is looked at then."""
+    """An append that waits for its stream to be created is validated only afterwards."""
 
-    async def play() -> None:
+    async def scenario() -> None:
         late = Answer()
-        door = SimpleNamespace(command=lambda caller, request: asyncio.sleep(0), begin=lambda command, trace: late)
+        door = SimpleNamespace(decode=lambda caller, request: asyncio.sleep(0), submit=lambda command, trace: late)
         sent: list[pb.WriteResponseBatch] = []
 
         async def send(replies: pb.WriteResponseBatch) -> None:
@@ -140,8 +142,8 @@ def test_what_breaks_a_rule_is_told_so_also_when_that_is_found_later() -> None:
         writing = WriteCall(door, None, send)  # type: ignore[arg-type]
         running = asyncio.ensure_future(writing.run(read))
         await until(lambda: writing._open == 1)
-        late.tell(BadRequest("body", "is no event"))
+        late.tell(BadRequest("body", "is not an event"))
         await running
-        assert [each.error.code for replies in sent for each in replies.responses] == [pb.Error.BAD_REQUEST]
+        assert [response.error.code for batch in sent for response in batch.responses] == [pb.Error.BAD_REQUEST]
 
-    run(play())
+    run(scenario())
