@@ -1,15 +1,15 @@
 """The Durable Streams SDK and the ``durable-streams`` command.
 
 The base install needs only grpcio, protobuf and shtab. The server is in the ``[cluster]`` extra, and the SDK never
-imports it. The public API is the names exported here, the modules ``errors``, ``sync``, ``tokens`` and
-``subscriptions.webhooks``, and the packages ``admin``, ``ai``, ``state``, ``testing`` and ``yjs``.
+imports it. The public API is the names exported here, which include every exception, the modules ``sync``, ``tokens``
+and ``subscriptions.webhooks``, and the packages ``admin``, ``ai``, ``state``, ``testing`` and ``yjs``.
 
 Each of these imports only from the lines above it, which import-linter enforces:
 
 - ``errors``, ``types``, ``tokens``: exceptions, values and token minting.
 - ``_internal``: encoding, parsing and retry helpers.
 - ``transport``: gRPC, HTTP, and the ``Session`` that a client shares with its handles.
-- ``streams``: stream handles, producers and followers.
+- ``streams``: stream handles, producers and consumers.
 - ``subscriptions``: subscription handles, workers and webhook verification.
 - ``client``: the asyncio ``Client``.
 - ``sync``: the blocking API.

@@ -1,4 +1,4 @@
-"""A client of a cluster: channels to its nodes, and handles to its streams."""
+"""The asyncio client, which owns the connections to a cluster and creates handles."""
 
 from collections.abc import AsyncIterator, Sequence
 from types import TracebackType
@@ -18,7 +18,7 @@ LIST_PAGE = 1000
 
 
 class Client:
-    """Streams of one cluster, over gRPC or, with a URL, over HTTP.
+    """An asyncio client for one cluster, over gRPC or HTTP.
 
     ::
 
@@ -27,8 +27,11 @@ class Client:
             await chat.create(content_type="application/json")
             await chat.append({"say": "hi"})
 
-    Made anywhere, and used on the event loop that it is first used on. One for a process is enough: it holds one
-    connection to each node that it speaks to, and what is written concurrently leaves together.
+    A client belongs to the process that created it and to the first event loop that uses it. One client per process is
+    enough: over gRPC it keeps one connection per node and batches concurrent writes.
+
+    In addition to its documented errors, any request may raise ``AuthenticationError``, ``PermissionDeniedError``,
+    ``BadRequestError``, ``OverloadedError`` or ``ClientClosedError``.
     """
 
     def __init__(
@@ -40,23 +43,22 @@ class Client:
         tls: Tls | None = None,
         timeout_s: float = 30.0,
     ) -> None:
-        """No connection is made yet.
+        """Configure the client. Connections are opened on first use.
 
         Args:
-            target: ``HOST:PORT`` of listeners for clients (``--grpc``), several in a list or divided by commas; or the
-                URL of a gateway, like ``https://example.com``, for which the extra ``[http]`` is needed. A URL with a
-                path is the one that streams are below, of whatever server; without one that is ``/v1/stream`` there.
-            token: who this is, if the server asks for that; or a function that is asked before each call, so that a
-                token that ends can be replaced. It must not wait for anything.
-            headers: more of each request, over HTTP; or a function, as for ``token``, which ``authorization`` comes
-                before. What it raises is raised.
-            tls: whom to believe, and what to show. None: over gRPC nothing is encrypted, and with an ``https://`` URL
-                this machine knows whom to believe.
-            timeout_s: for how long (seconds) what fails is tried again, where no call says otherwise.
+            target: The ``HOST:PORT`` gRPC addresses of one or more nodes, as a list or a comma-separated string.
+                Alternatively one HTTP URL, such as ``https://example.com``, which requires the ``[http]`` extra. Stream
+                paths are relative to the URL's path, which defaults to ``/v1/stream``.
+            token: A bearer token, or a function that returns one. The function is called before each request, so that
+                it can refresh an expiring token. It must not block.
+            headers: Extra headers for every HTTP request, or a function that returns them. An ``authorization`` header
+                overrides ``token``. Exceptions from the function propagate to the caller.
+            tls: The CA and client certificate. If None, gRPC is unencrypted and ``https://`` URLs use the system's CAs.
+            timeout_s: How long each call retries by default, in seconds.
 
         Raises:
-            ValueError: ``target`` names nothing; or the token or a header is none.
-            OSError: a file of ``tls`` cannot be read.
+            ValueError: The target, the token or a header is invalid, or a URL is used without the ``[http]`` extra.
+            OSError: A TLS file cannot be read.
         """
         if isinstance(token, str):
             encoding.token(token)
@@ -65,18 +67,41 @@ class Client:
         """The transport and default timeout that this client's handles share."""
 
     def stream(self, path: str, *, content_type: str | None = None) -> Stream:
-        """A handle to the stream at ``path``, which need not be there; nothing is asked.
+        """Create a handle to a stream. This sends no request, and the stream need not exist.
 
-        ``content_type``: of the stream, if it is known; else it is asked for before the first append.
+        Args:
+            path: The stream's path, such as ``chat/1``.
+            content_type: The stream's content type. If None, it is fetched before the first append.
+
+        Returns:
+            The handle.
         """
         return Stream(self.session, path, content_type)
 
     def subscription(self, name: str) -> Subscription:
-        """A handle to the subscription with this name, which need not be there; nothing is asked."""
+        """Create a handle to a subscription. This sends no request, and the subscription need not exist.
+
+        Args:
+            name: The subscription's name.
+
+        Returns:
+            The handle.
+        """
         return Subscription(self.session, name)
 
     async def subscriptions(self, *, timeout_s: float | None = None) -> Sequence[SubscriptionInfo]:
-        """All that may be seen, by name. Other servers know no such list."""
+        """List the subscriptions that the caller may read. Other Durable Streams servers do not support this.
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The subscriptions, sorted by name, without their linked streams.
+
+        Raises:
+            SubscriptionError: The server cannot list subscriptions.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         return await self.session.transport.subscriptions.list_all(CallOptions(self.session.timeout(timeout_s)))
 
     def worker(
@@ -88,20 +113,24 @@ class Client:
         max_bytes: int = 0,
         idle_s: float | None = None,
     ) -> Worker:
-        """One that does what there is to do: an async iterator of ``Work``.
+        """Create a worker that processes the pending data of one or more subscriptions.
 
         Args:
-            wake_stream: of all subscriptions that tell of their work there; each of them has one worker at a time.
-            subscription: only of this one, whose wake stream need not be named then.
-            name: for people; empty: one that nobody else has.
-            max_bytes: of one piece of work, at most, unless one append is larger; 0: some megabyte.
-            idle_s: it ends when there was nothing to do for so long (seconds); None: never.
+            wake_stream: Serve all subscriptions that use this wake stream. Each is leased to one worker at a time.
+            subscription: Serve only this subscription. ``wake_stream`` may then be omitted.
+            name: The display name of the lease holder. Defaults to a unique name.
+            max_bytes: The maximum size of a work item, unless a single append is larger. 0 selects the server's limit,
+                about 1 MiB. Ignored over HTTP.
+            idle_s: Stop after this many seconds without work. None waits indefinitely.
+
+        Returns:
+            The worker. Enter it as a context manager, then iterate over it.
 
         Raises:
-            ValueError: neither a wake stream nor a subscription is named.
+            ValueError: Both ``wake_stream`` and ``subscription`` are empty.
         """
         if not (wake_stream or subscription):
-            raise ValueError("name the wake stream of subscriptions, or one subscription")
+            raise ValueError("a worker requires wake_stream or subscription")
         return Worker(
             self.session,
             wake_stream=wake_stream,
@@ -114,7 +143,19 @@ class Client:
     async def list(
         self, prefix: str = "", *, after: str = "", timeout_s: float | None = None
     ) -> AsyncIterator[ListedStream]:
-        """Streams whose path begins with ``prefix``, by path; only those behind ``after``."""
+        """List streams in path order, fetching them in pages as the caller iterates.
+
+        Args:
+            prefix: List only paths that start with this string.
+            after: List only paths that sort after this one.
+            timeout_s: How long to retry each page, in seconds. Defaults to the client's timeout.
+
+        Yields:
+            The path and metadata of each stream.
+
+        Raises:
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         while True:
             found = await self.session.transport.list_streams(prefix, after, LIST_PAGE, self.session.timeout(timeout_s))
             for each in found:
@@ -124,7 +165,7 @@ class Client:
             after = found[-1].path
 
     async def aclose(self) -> None:
-        """Let go of all connections. What is under way fails."""
+        """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""
         await self.session.aclose()
 
     async def __aenter__(self) -> Self:
@@ -144,17 +185,17 @@ def _transport(
 ) -> Transport:
     found = [each.strip() for target in targets for each in target.split(",") if each.strip()]
     if not found:
-        raise ValueError("the target names no node: write HOST:PORT of its --grpc listener, or a URL")
+        raise ValueError("the target is empty: pass the HOST:PORT of a node's --grpc listener, or a URL")
     urls = [each for each in found if each.startswith(("http://", "https://"))]
     # Each transport is imported on demand: httpx is optional, and grpc is slow to import.
     if not urls:
         if headers is not None:
-            raise ValueError("headers are of HTTP: over gRPC there are token and tls")
+            raise ValueError("headers require an HTTP target; over gRPC, use token and tls")
         from durable_streams_client.transport.grpc.transport import GrpcTransport
 
         return GrpcTransport(found, token, tls)
     if len(found) > 1:
-        raise ValueError("a URL is the only target")
+        raise ValueError("a URL cannot be combined with other targets")
     try:
         from durable_streams_client.transport.http.transport import HttpTransport
     except ModuleNotFoundError as error:

@@ -1,42 +1,47 @@
-"""What can go wrong, as exceptions that say what may be done about it.
+"""The SDK's exceptions. All of them can also be imported from ``durable_streams_client``.
 
 ::
 
     DurableStreamError
-    ├── BadRequestError                               it breaks a rule: ``field`` says where
-    │   ├── InvalidJsonError                          the body is not JSON, or an empty array
-    │   └── TooLargeError                             more than one append may have
-    ├── StreamNotFoundError                           no stream is there
-    │   └── StreamDeletedError                        it was deleted, and forks still need its data
-    ├── StreamExistsError                             another one is there than was to be created
-    ├── StreamClosedError                             it takes no more appends
-    ├── ContentTypeMismatchError                      the stream holds another type
-    ├── SeqConflictError                              ``stream_seq`` does not grow
-    ├── OffsetMismatchError                           the stream does not end at ``if_match``
-    ├── StreamFullError                               it holds as much as it may
-    ├── TooManyProducersError                         it remembers as many as it may
-    ├── ProducerFencedError                           a newer epoch of this producer wrote
-    ├── SequenceGapError                              a batch is missing before this one
-    ├── ForkSourceError                               what was to be forked is not there, or was deleted
-    ├── RetentionGoneError                            the offset's data is no longer kept
-    ├── SubscriptionError                             a subscription cannot do that now
-    │   ├── SubscriptionNotFoundError                 there is none with this name
-    │   ├── SubscriptionExistsError                   there is another one with this name
-    │   ├── NoWorkError                               there is nothing to do
-    │   ├── ClaimedError                              another worker is at it
-    │   └── WorkLostError                             it is another worker's now, or nobody's
-    ├── AuthenticationError                           the token is missing, or not believed
-    ├── PermissionDeniedError                         the token does not allow this
-    ├── OverloadedError             retryable         too much is under way
-    │   └── StorageFullError        retryable         the disks are almost full
-    ├── UnavailableError            retryable         nobody answers, or nobody leads
-    ├── OutcomeUnknownError         maybe_applied     it may or may not have happened
-    └── ClientClosedError                             the client was closed, or belongs to another process
+    ├── BadRequestError                               the request is invalid
+    │   ├── InvalidJsonError                          the body is invalid JSON or an empty array
+    │   └── TooLargeError                             the body exceeds the append size limit
+    ├── StreamNotFoundError                           the stream does not exist
+    │   └── StreamDeletedError                        the stream was deleted but still has forks
+    ├── StreamExistsError                             the stream exists with a different configuration
+    ├── StreamClosedError                             the stream accepts no more appends
+    ├── ContentTypeMismatchError                      the stream has a different content type
+    ├── SeqConflictError                              ``stream_seq`` did not increase
+    ├── OffsetMismatchError                           ``if_match`` is not the tail offset
+    ├── StreamFullError                               the stream reached its size limit
+    ├── TooManyProducersError                         the stream reached its producer limit
+    ├── ProducerFencedError                           a newer epoch of this producer has written
+    ├── SequenceGapError                              an earlier batch is missing
+    ├── ForkSourceError                               the fork's source does not exist or was deleted
+    ├── RetentionGoneError                            the offset is no longer retained
+    ├── SubscriptionError                             a subscription rejected the request
+    │   ├── SubscriptionNotFoundError                 the subscription does not exist
+    │   ├── SubscriptionExistsError                   the subscription exists with a different configuration
+    │   ├── NoWorkError                               no work is pending
+    │   ├── ClaimedError                              another worker holds the lease
+    │   └── WorkLostError                             the lease has ended
+    ├── AuthenticationError                           the token is missing, expired or invalid
+    ├── PermissionDeniedError                         the token lacks the required scope
+    ├── OverloadedError             retryable         the server is applying backpressure
+    │   └── StorageFullError        retryable         the cluster is low on disk space
+    ├── UnavailableError            retryable         the cluster is unreachable or has no leader
+    ├── OutcomeUnknownError         maybe_applied     the request may or may not have taken effect
+    └── ClientClosedError                             the client is closed or belongs to another process
 
-``retryable``: the same call may succeed later, and it certainly did not happen. ``maybe_applied``: it may have
-happened, so that trying again may do it twice; a ``Producer`` makes that safe. Neither: somebody has to change
-something. Of a producer's batch, or whatever else may be sent twice, both may change: when the answer to the first
-sending was lost, a refusal of the second says nothing of the first, and has ``maybe_applied``.
+If ``retryable`` is set, the request had no effect and may succeed later. If ``maybe_applied`` is set, it may have taken
+effect, so a retry could apply it twice; a ``Producer`` makes retries safe. If neither is set, an unchanged retry will
+fail again.
+
+Check the flags on the instance. The SDK resends idempotent requests when a response is lost. A rejection of the resent
+request says nothing about the first attempt, so it has ``maybe_applied`` set whatever its class.
+
+The exceptions of the optional APIs are defined here too, so that importing them needs no optional dependency. They do
+not derive from ``DurableStreamError``.
 """
 
 from collections.abc import Mapping
@@ -45,26 +50,28 @@ from typing import Self
 
 
 class DurableStreamError(Exception):
-    """The root of all errors of this package."""
+    """The base class of errors from stream and subscription requests."""
 
     code = "error"
-    """In words of the protocol's ``error.code``; the same over gRPC and HTTP."""
+    """The protocol's ``error.code``, which is the same over gRPC and HTTP."""
     retryable = False
+    """Whether the request had no effect and may succeed later."""
     maybe_applied = False
+    """Whether the request may have taken effect."""
     resent = False
-    """It is the answer to a request that was sent before, and nobody knows what came of that: it may have happened."""
+    """Whether the request was a retry of an attempt whose outcome is unknown."""
     rejection: "Rejection | None" = None
     """The server's exact reason, if a subscription rejected the request."""
 
     def after_another(self) -> Self:
-        """The same, of a request that was sent before: stored then, perhaps, and refused now."""
+        """Record that an earlier attempt may have taken effect, and return this error."""
         self.resent = self.maybe_applied = True
         self.retryable = False
         return self
 
 
 class BadRequestError(DurableStreamError):
-    """It breaks a rule; ``field`` names what is wrong. The ``code`` is ``path_too_long`` where it is that."""
+    """The request is invalid. ``field`` names the offending field; ``code`` may be more specific."""
 
     code = "bad_request"
 
@@ -76,31 +83,31 @@ class BadRequestError(DurableStreamError):
 
 
 class InvalidJsonError(BadRequestError):
-    """The body of an append to a JSON stream is not JSON, or an empty array."""
+    """The body of an append to a JSON stream is invalid JSON or an empty array."""
 
     code = "invalid_json"
 
 
 class TooLargeError(BadRequestError):
-    """The body has more bytes than one append may have."""
+    """The body exceeds the server's ``max-append-bytes``."""
 
     code = "too_large"
 
 
 class StreamNotFoundError(DurableStreamError):
-    """No stream is at this path."""
+    """The stream does not exist."""
 
     code = "not_found"
 
 
 class StreamDeletedError(StreamNotFoundError):
-    """The stream was deleted; its forks still need its data, so nothing else can be created there."""
+    """The stream was deleted. Its path cannot be reused while forks still reference its data."""
 
     code = "deleted"
 
 
 class StreamExistsError(DurableStreamError):
-    """Another stream is there than was to be created; ``field`` names the first difference."""
+    """The stream exists with a different configuration. ``field`` names the first difference."""
 
     code = "config_mismatch"
 
@@ -116,13 +123,13 @@ class _AtOffset(DurableStreamError):
 
 
 class StreamClosedError(_AtOffset):
-    """The stream takes no more appends; it ends at ``offset``."""
+    """The stream accepts no more appends. ``offset`` is its final offset."""
 
     code = "stream_closed"
 
 
 class ContentTypeMismatchError(DurableStreamError):
-    """The stream holds ``content_type``."""
+    """The request's content type differs from the stream's, which is ``content_type``."""
 
     code = "content_type_mismatch"
 
@@ -132,7 +139,7 @@ class ContentTypeMismatchError(DurableStreamError):
 
 
 class SeqConflictError(DurableStreamError):
-    """``stream_seq`` is not above ``last``, that of an earlier append (empty over HTTP)."""
+    """``stream_seq`` is not greater than ``last``, the last accepted value (empty over HTTP)."""
 
     code = "sequence_regression"
 
@@ -142,13 +149,13 @@ class SeqConflictError(DurableStreamError):
 
 
 class OffsetMismatchError(_AtOffset):
-    """The stream does not end at ``if_match``, but at ``offset``."""
+    """``if_match`` differs from the stream's tail, which is ``offset``."""
 
     code = "offset_mismatch"
 
 
 class StreamFullError(DurableStreamError):
-    """The stream would hold more than ``max_bytes``."""
+    """The append would grow the stream beyond ``max_bytes`` (0 over HTTP)."""
 
     code = "stream_full"
 
@@ -158,7 +165,7 @@ class StreamFullError(DurableStreamError):
 
 
 class TooManyProducersError(DurableStreamError):
-    """The stream remembers as many producers as it may, ``most``: use an id that has written to it."""
+    """The stream already tracks ``max_producers`` producers (0 over HTTP). Reuse an existing producer ID."""
 
     code = "too_many_producers"
 
@@ -168,7 +175,7 @@ class TooManyProducersError(DurableStreamError):
 
 
 class ProducerFencedError(DurableStreamError):
-    """A newer ``epoch`` of this producer has written: another process took over."""
+    """Another instance of this producer has written to the stream. ``epoch`` is that instance's epoch."""
 
     code = "producer_fenced"
 
@@ -178,9 +185,9 @@ class ProducerFencedError(DurableStreamError):
 
 
 class SequenceGapError(DurableStreamError):
-    """Batch ``expected_seq`` comes before ``received_seq``, the one that was sent.
+    """The server expected batch ``expected_seq`` but received ``received_seq``.
 
-    ``epoch`` is the new one whose first batch this would have been, if it is about that, and else 0.
+    If the batch would have started a new epoch, ``epoch`` is that epoch. Otherwise it is 0.
     """
 
     code = "sequence_gap"
@@ -193,7 +200,7 @@ class SequenceGapError(DurableStreamError):
 
 
 class ForkSourceError(DurableStreamError):
-    """What was to be forked is not there, or was deleted (``code``: ``source_not_found`` or ``source_deleted``)."""
+    """The source of a fork is missing (``code`` is ``source_not_found``) or deleted (``source_deleted``)."""
 
     def __init__(self, message: str, code: str) -> None:
         super().__init__(message)
@@ -201,37 +208,37 @@ class ForkSourceError(DurableStreamError):
 
 
 class RetentionGoneError(_AtOffset):
-    """The data at this offset is no longer kept, or was another stream's; what is kept begins at ``offset``."""
+    """The offset is no longer retained or belongs to another stream. Retained data starts at ``offset``."""
 
     code = "offset_gone"
 
 
 class SubscriptionError(DurableStreamError):
-    """A subscription cannot do what was asked for."""
+    """A subscription rejected the request."""
 
     code = "subscription"
 
 
 class SubscriptionNotFoundError(SubscriptionError):
-    """There is no subscription with this name."""
+    """The subscription does not exist."""
 
     code = "subscription_not_found"
 
 
 class SubscriptionExistsError(SubscriptionError):
-    """Another subscription has this name."""
+    """A subscription with this name exists with a different configuration."""
 
     code = "subscription_already_exists"
 
 
 class NoWorkError(SubscriptionError):
-    """There is nothing to do."""
+    """No linked stream has unacknowledged data."""
 
     code = "no_pending_work"
 
 
 class ClaimedError(SubscriptionError):
-    """Another worker, ``holder``, is at it."""
+    """Another worker, ``holder``, holds the lease."""
 
     code = "already_claimed"
 
@@ -241,25 +248,25 @@ class ClaimedError(SubscriptionError):
 
 
 class WorkLostError(SubscriptionError):
-    """The work is another worker's now, or nobody's: it was done, given back, or nothing was heard for too long."""
+    """The lease was completed, released or expired. Another worker may hold it now."""
 
     code = "fenced"
 
 
 class AuthenticationError(DurableStreamError):
-    """The token is missing, has expired, or is not believed."""
+    """The token is missing, expired or invalid."""
 
     code = "unauthenticated"
 
 
 class PermissionDeniedError(DurableStreamError):
-    """The token does not allow this."""
+    """The token lacks the scope that the request requires."""
 
     code = "permission_denied"
 
 
 class OverloadedError(DurableStreamError):
-    """Too much is under way, and nothing was stored; come back after ``retry_after_s`` (seconds)."""
+    """The server is applying backpressure, and nothing was stored. Retry after ``retry_after_s`` seconds."""
 
     code = "overloaded"
     retryable = True
@@ -270,29 +277,37 @@ class OverloadedError(DurableStreamError):
 
 
 class StorageFullError(OverloadedError):
-    """The disks of the cluster are almost full; nothing was stored. Deleting makes room."""
+    """The cluster is low on disk space, and nothing was stored. Delete streams to free space."""
 
     code = "storage_full"
 
 
 class UnavailableError(DurableStreamError):
-    """Nobody answers, or the cluster has no leader; nothing was stored. The message says what to look at."""
+    """The cluster is unreachable or has no leader. Nothing was stored."""
 
     code = "unavailable"
     retryable = True
 
 
 class OutcomeUnknownError(DurableStreamError):
-    """It may or may not have happened: look, or use a ``Producer``, which may send again."""
+    """The request may or may not have taken effect. Check the stream, or use a ``Producer`` to retry safely."""
 
     code = "outcome_unknown"
     maybe_applied = True
 
 
 class ClientClosedError(DurableStreamError):
-    """The client was closed, or was made by another process: see ``Client``."""
+    """The client or producer is closed, or the client belongs to another process or event loop."""
 
     code = "closed"
+
+
+class RejectedWebhook(Exception):
+    """A webhook request is forged, stale or for another subscription. Respond with 401."""
+
+
+class NodeNotReadyError(RuntimeError):
+    """A test node exited or timed out before it was ready. The message quotes the end of its log."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,7 @@ from typing import Any, Self, TypeVar
 from durable_streams_client import client
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
 from durable_streams_client.streams import consumer, producer, stream
+from durable_streams_client.streams.consumer import OffsetStore
 from durable_streams_client.streams.producer import ProducerLimits
 from durable_streams_client.subscriptions import claim, subscription, worker
 from durable_streams_client.subscriptions.worker import Work
@@ -46,7 +47,7 @@ from durable_streams_client.types import (
     Token,
 )
 
-__all__ = ["Client", "DurableStreamError", "Follower", "Producer", "Stream", "Subscription", "Worker"]
+__all__ = ["Claim", "Client", "DurableStreamError", "Follower", "Producer", "Stream", "Subscription", "Worker"]
 
 T = TypeVar("T")
 
@@ -59,7 +60,7 @@ class LoopThread:
         self._lock = threading.Lock()
         self._running: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
         self._thread: threading.Thread | None = None
-        """Unlike ``_running``, this stays set during ``close``, which runs callbacks on the thread."""
+        """The loop's thread. Unlike ``_running``, it stays set during ``close``, which runs callbacks on it."""
         self._closed = False
         self._tracked: set[Future[Any]] = set()
 
@@ -82,7 +83,7 @@ class LoopThread:
         try:
             return future.result()
         except CancelledError:
-            raise ClientClosedError("this client was closed meanwhile") from None
+            raise ClientClosedError("this client was closed during the call") from None
 
     def call(self, function: Callable[[], T]) -> T:
         """Call a function on the loop's thread, directly if that is the current thread."""
@@ -96,10 +97,10 @@ class LoopThread:
         """Schedule a coroutine on the loop. The loop's own thread must not do this: waiting would deadlock it."""
         if threading.current_thread() is self._thread:
             coroutine.close()
-            raise RuntimeError("a callback of an acknowledgement must not wait: hand what follows to another thread")
+            raise RuntimeError("an acknowledgement callback must not call blocking methods; use another thread")
         if self._pid != os.getpid():
             coroutine.close()
-            raise ClientClosedError(f"this client was made in another process; {ONE_CLIENT_PER_LOOP}")
+            raise ClientClosedError(f"this client was created in another process; {ONE_CLIENT_PER_LOOP}")
         with self._lock:
             if self._closed:
                 coroutine.close()
@@ -143,7 +144,13 @@ async def _cancel_all_tasks() -> None:
 
 
 class Client:
-    """See ``durable_streams_client.Client``."""
+    """A blocking, thread-safe client for one cluster, over gRPC or HTTP.
+
+    A client belongs to the process that created it. One client per process is enough.
+
+    In addition to its documented errors, any request may raise ``AuthenticationError``, ``PermissionDeniedError``,
+    ``BadRequestError``, ``OverloadedError`` or ``ClientClosedError``.
+    """
 
     def __init__(
         self,
@@ -154,33 +161,114 @@ class Client:
         tls: Tls | None = None,
         timeout_s: float = 30.0,
     ) -> None:
+        """Configure the client. Connections are opened on first use.
+
+        Args:
+            target: The ``HOST:PORT`` gRPC addresses of one or more nodes, as a list or a comma-separated string.
+                Alternatively one HTTP URL, such as ``https://example.com``, which requires the ``[http]`` extra. Stream
+                paths are relative to the URL's path, which defaults to ``/v1/stream``.
+            token: A bearer token, or a function that returns one. The function is called before each request, so that
+                it can refresh an expiring token. It must not block.
+            headers: Extra headers for every HTTP request, or a function that returns them. An ``authorization`` header
+                overrides ``token``. Exceptions from the function propagate to the caller.
+            tls: The CA and client certificate. If None, gRPC is unencrypted and ``https://`` URLs use the system's CAs.
+            timeout_s: How long each call retries by default, in seconds.
+
+        Raises:
+            ValueError: The target, the token or a header is invalid, or a URL is used without the ``[http]`` extra.
+            OSError: A TLS file cannot be read.
+        """
         self._inner = client.Client(target, token=token, headers=headers, tls=tls, timeout_s=timeout_s)
         self._loop = LoopThread()
 
     def stream(self, path: str, *, content_type: str | None = None) -> "Stream":
-        """See ``durable_streams_client.Client.stream``."""
+        """Create a handle to a stream. This sends no request, and the stream need not exist.
+
+        Args:
+            path: The stream's path, such as ``chat/1``.
+            content_type: The stream's content type. If None, it is fetched before the first append.
+
+        Returns:
+            The handle.
+        """
         return Stream(self._loop, self._inner.stream(path, content_type=content_type))
 
     def subscription(self, name: str) -> "Subscription":
-        """See ``durable_streams_client.Client.subscription``."""
+        """Create a handle to a subscription. This sends no request, and the subscription need not exist.
+
+        Args:
+            name: The subscription's name.
+
+        Returns:
+            The handle.
+        """
         return Subscription(self._loop, self._inner.subscription(name))
 
     def subscriptions(self, *, timeout_s: float | None = None) -> Sequence[SubscriptionInfo]:
-        """See ``durable_streams_client.Client.subscriptions``."""
+        """List the subscriptions that the caller may read. Other Durable Streams servers do not support this.
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The subscriptions, sorted by name, without their linked streams.
+
+        Raises:
+            SubscriptionError: The server cannot list subscriptions.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         return self._loop.run(self._inner.subscriptions(timeout_s=timeout_s))
 
-    def worker(self, wake_stream: str = "", **options: Any) -> "Worker":
-        """See ``durable_streams_client.Client.worker``."""
-        return Worker(self._loop, self._inner.worker(wake_stream, **options))
+    def worker(
+        self,
+        wake_stream: str = "",
+        *,
+        subscription: str = "",
+        name: str = "",
+        max_bytes: int = 0,
+        idle_s: float | None = None,
+    ) -> "Worker":
+        """Create a worker that processes the pending data of one or more subscriptions.
+
+        Args:
+            wake_stream: Serve all subscriptions that use this wake stream. Each is leased to one worker at a time.
+            subscription: Serve only this subscription. ``wake_stream`` may then be omitted.
+            name: The display name of the lease holder. Defaults to a unique name.
+            max_bytes: The maximum size of a work item, unless a single append is larger. 0 selects the server's limit,
+                about 1 MiB. Ignored over HTTP.
+            idle_s: Stop after this many seconds without work. None waits indefinitely.
+
+        Returns:
+            The worker. Enter it as a context manager, then iterate over it.
+
+        Raises:
+            ValueError: Both ``wake_stream`` and ``subscription`` are empty.
+        """
+        return Worker(
+            self._loop,
+            self._inner.worker(wake_stream, subscription=subscription, name=name, max_bytes=max_bytes, idle_s=idle_s),
+        )
 
     def list(self, prefix: str = "", *, after: str = "", timeout_s: float | None = None) -> Iterator[ListedStream]:
-        """See ``durable_streams_client.Client.list``."""
+        """List streams in path order, fetching them in pages as the caller iterates.
+
+        Args:
+            prefix: List only paths that start with this string.
+            after: List only paths that sort after this one.
+            timeout_s: How long to retry each page, in seconds. Defaults to the client's timeout.
+
+        Yields:
+            The path and metadata of each stream.
+
+        Raises:
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         found = self._inner.list(prefix, after=after, timeout_s=timeout_s)
         while (each := self._loop.run(_next(found))) is not None:
             yield each
 
     def close(self) -> None:
-        """See ``durable_streams_client.Client.aclose``."""
+        """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""
         try:
             self._loop.run(self._inner.aclose())
         except ClientClosedError:
@@ -197,52 +285,240 @@ class Client:
 
 
 class Stream:
-    """See ``durable_streams_client.Stream``."""
+    """A lightweight, blocking handle to the stream at one path. Created by ``Client.stream``."""
 
     def __init__(self, loop: LoopThread, inner: stream.Stream) -> None:
         self.loop, self.inner = loop, inner
 
     @property
     def path(self) -> str:
-        """Where it is."""
+        """The stream's path."""
         return self.inner.path
 
     @property
     def content_type(self) -> str | None:
-        """Of the stream, as far as it is known here."""
+        """The stream's content type, or None if it has not been specified or fetched yet."""
         return self.inner.content_type
 
-    def create(self, **options: Any) -> CreateResult:
-        """See ``durable_streams_client.Stream.create``."""
-        return self.loop.run(self.inner.create(**options))
+    def create(
+        self,
+        *,
+        content_type: str | None = None,
+        ttl_s: int | None = None,
+        expires_at_ms: int | None = None,
+        body: Any = b"",
+        closed: bool = False,
+        timeout_s: float | None = None,
+    ) -> CreateResult:
+        """Create the stream, or confirm that it exists with the same configuration (PROTOCOL 5.1).
 
-    def fork(self, path: str, **options: Any) -> "Stream":
-        """See ``durable_streams_client.Stream.fork``."""
-        return Stream(self.loop, self.loop.run(self.inner.fork(path, **options)))
+        Args:
+            content_type: The content type. ``application/json`` creates a stream of JSON messages. Defaults to the
+                handle's content type, or else ``application/octet-stream``.
+            ttl_s: Expire the stream this many seconds after its last append or read.
+            expires_at_ms: Expire the stream at this Unix time, in milliseconds.
+            body: The initial data, encoded as for ``append``. ``b""`` creates an empty stream.
+            closed: Create the stream already closed.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
-    def append(self, data: Any, **options: Any) -> AppendResult:
-        """See ``durable_streams_client.Stream.append``."""
-        return self.loop.run(self.inner.append(data, **options))
+        Returns:
+            The stream's metadata. If ``existed`` is set, this request did not write ``body``.
+
+        Raises:
+            StreamExistsError: The stream exists with a different configuration.
+            InvalidJsonError, TooLargeError: ``body`` is invalid JSON text or exceeds ``max-append-bytes``.
+            TypeError, ValueError: ``body`` does not suit the content type.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect.
+        """
+        return self.loop.run(
+            self.inner.create(
+                content_type=content_type,
+                ttl_s=ttl_s,
+                expires_at_ms=expires_at_ms,
+                body=body,
+                closed=closed,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def fork(
+        self,
+        path: str,
+        *,
+        offset: Offset | None = None,
+        sub_offset: int = 0,
+        ttl_s: int | None = None,
+        expires_at_ms: int | None = None,
+        timeout_s: float | None = None,
+    ) -> "Stream":
+        """Create a new stream that starts with this stream's data (PROTOCOL 4.2).
+
+        Args:
+            path: The path of the new stream.
+            offset: The offset at which the fork diverges. Defaults to the tail.
+            sub_offset: The number of additional messages (JSON streams) or bytes to inherit after ``offset``.
+            ttl_s: Expire the fork this many seconds after its last append or read.
+            expires_at_ms: Expire the fork at this Unix time, in milliseconds.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            A handle to the fork.
+
+        Raises:
+            ForkSourceError: This stream does not exist or was deleted.
+            StreamExistsError: A different stream exists at ``path``.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect.
+        """
+        return Stream(
+            self.loop,
+            self.loop.run(
+                self.inner.fork(
+                    path,
+                    offset=offset,
+                    sub_offset=sub_offset,
+                    ttl_s=ttl_s,
+                    expires_at_ms=expires_at_ms,
+                    timeout_s=timeout_s,
+                )
+            ),
+        )
+
+    def append(
+        self,
+        data: Any,
+        *,
+        stream_seq: str | bytes | None = None,
+        if_match: Offset | None = None,
+        close: bool = False,
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """Append data to the stream and wait until a quorum has committed it (PROTOCOL 5.2).
+
+        Attempts that certainly had no effect are retried until the timeout. Data is never resent after an ambiguous
+        failure; use ``producer`` for idempotent retries.
+
+        Args:
+            data: For a JSON stream, a JSON-serializable value, stored as one message (even if it is a list), or
+                ``bytes`` of JSON text, where a top-level array becomes one message per element. For other streams,
+                ``bytes``, or a ``str``, which is encoded as UTF-8.
+            stream_seq: The writer sequence (``Stream-Seq``). Must be bytewise greater than the last accepted one.
+            if_match: Append only if this is the stream's current tail offset.
+            close: Close the stream atomically with this append.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The result; ``next_offset`` is the offset just after the appended data.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist.
+            StreamClosedError: The stream is closed.
+            ContentTypeMismatchError: The handle's content type is not the stream's.
+            SeqConflictError: ``stream_seq`` did not increase.
+            OffsetMismatchError: ``if_match`` is not the tail offset.
+            InvalidJsonError: ``data`` is invalid JSON text or an empty array.
+            TooLargeError: ``data`` exceeds the server's ``max-append-bytes``.
+            StreamFullError: The stream would exceed its size limit.
+            TypeError, ValueError: ``data`` does not suit the stream's content type.
+            OverloadedError, UnavailableError: Nothing was stored; safe to retry.
+            OutcomeUnknownError: The append may or may not have been committed.
+        """
+        return self.loop.run(
+            self.inner.append(data, stream_seq=stream_seq, if_match=if_match, close=close, timeout_s=timeout_s)
+        )
 
     def close(self, *, timeout_s: float | None = None) -> AppendResult:
-        """See ``durable_streams_client.Stream.close``."""
+        """Close the stream permanently, so that it rejects further appends (PROTOCOL 5.3). Idempotent.
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The result; ``next_offset`` is the stream's final offset.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect.
+        """
         return self.loop.run(self.inner.close(timeout_s=timeout_s))
 
     def delete(self, *, timeout_s: float | None = None) -> bool:
-        """See ``durable_streams_client.Stream.delete``."""
+        """Delete the stream (PROTOCOL 5.4).
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            Whether the server retains the data because forks still reference it. Always False over HTTP.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect.
+        """
         return self.loop.run(self.inner.delete(timeout_s=timeout_s))
 
     def head(self, *, timeout_s: float | None = None) -> HeadResult:
-        """See ``durable_streams_client.Stream.head``."""
+        """Fetch the stream's metadata (PROTOCOL 5.5).
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The content type, offsets, closed flag and expiry.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         return self.loop.run(self.inner.head(timeout_s=timeout_s))
 
     def read(self, offset: Offset = START, *, max_bytes: int = 0, timeout_s: float | None = None) -> Page:
-        """See ``durable_streams_client.Stream.read``."""
+        """Read one page without waiting for new data (PROTOCOL 5.6).
+
+        Args:
+            offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned.
+            max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
+                MiB. Ignored over HTTP.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            A page of complete appends, which is empty at the tail. Continue from its ``next_offset``.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist.
+            RetentionGoneError: The data at ``offset`` is no longer retained.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         return self.loop.run(self.inner.read(offset, max_bytes=max_bytes, timeout_s=timeout_s))
 
-    def follow(self, offset: Offset | None = None, **options: Any) -> "Follower":
-        """See ``durable_streams_client.Stream.follow``."""
-        return Follower(self.loop, self.inner.follow(offset, **options))
+    def follow(
+        self,
+        offset: Offset | None = None,
+        *,
+        max_bytes: int = 0,
+        store: OffsetStore | None = None,
+        name: str = "",
+        patience_s: float | None = None,
+    ) -> "Follower":
+        """Create a consumer that reads the existing data and then waits for new appends.
+
+        Args:
+            offset: The start offset. Defaults to the offset committed in ``store``, or else ``START``.
+            max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
+                MiB. Ignored over HTTP.
+            store: The store in which ``Consumer.commit`` saves the offset.
+            name: The consumer's key in ``store``. Defaults to the stream's path.
+            patience_s: How long to retry after consecutive failures begin, in seconds. None retries indefinitely.
+
+        Returns:
+            The consumer, an iterator of pages. It sends no request until iteration starts.
+        """
+        return Follower(
+            self.loop, self.inner.follow(offset, max_bytes=max_bytes, store=store, name=name, patience_s=patience_s)
+        )
 
     def producer(
         self,
@@ -252,38 +528,59 @@ class Stream:
         auto_claim: bool = False,
         limits: ProducerLimits | None = None,
     ) -> "Producer":
-        """See ``durable_streams_client.Stream.producer``."""
+        """Create an idempotent producer, which appends records exactly once and in order (PROTOCOL 5.2.1).
+
+        Args:
+            id: The producer ID, which the stream remembers. Defaults to a random ID.
+            epoch: The producer epoch. Each run that reuses an ID needs a higher epoch, which fences earlier runs.
+            auto_claim: Move to the next unused epoch if the first batch finds that ``epoch`` is taken.
+            limits: The batching and buffering settings. Defaults to ``ProducerConfig()``.
+
+        Returns:
+            The producer. Use it as a context manager, so that it is flushed.
+
+        Raises:
+            ValueError: ``epoch`` is not in the range 0 to 2**53 - 1.
+        """
         return Producer(self.loop, self.inner.producer(id, epoch=epoch, auto_claim=auto_claim, limits=limits))
 
 
 class Follower:
-    """See ``durable_streams_client.Follower``."""
+    """A blocking iterator over the pages of one stream, in order and without gaps. Created by ``Stream.consume``.
+
+    Each page contains at least one append, and only complete appends. Iteration ends after the last page of a closed
+    stream. After a ``break`` or an interrupt, iterating again continues at the next page.
+
+    The consumer retries transient failures on other nodes. Iteration raises ``StreamNotFoundError`` if the stream is
+    missing or was replaced, ``RetentionGoneError`` if the offset is no longer retained, and ``UnavailableError`` after
+    ``retry_timeout_s`` seconds of failures.
+    """
 
     def __init__(self, loop: LoopThread, inner: consumer.Follower) -> None:
         self._loop, self._inner = loop, inner
         self._coming: Future[Page | None] | None = None
-        """The next page: after an interrupt it is still on its way, or here, and whoever iterates next gets it."""
+        """The fetch of the next page. It survives an interrupt, so that the next iteration receives its page."""
         self._before = inner.offset
-        """Where that one begins."""
+        """The offset at which that fetch started."""
 
     @property
     def offset(self) -> Offset | None:
-        """Where the next page begins; None: it is not known yet."""
+        """The offset of the next page, or None until the start offset is resolved."""
         return self._inner.offset if self._coming is None else self._before
 
     @property
     def up_to_date(self) -> bool:
-        """Nothing more was there when the server last said something."""
+        """Whether the last response reached the stream's tail."""
         return self._coming is None and self._inner.up_to_date
 
     @property
     def lag_bytes(self) -> int | None:
-        """Bytes of the stream behind ``offset``, as far as the server said; None: it did not."""
+        """The number of bytes after ``offset`` as of the last response, or None if the server did not report it."""
         return self._inner.lag_bytes
 
     @property
     def closed(self) -> bool:
-        """The stream is closed, and all of it was read."""
+        """Whether the stream is closed and fully consumed."""
         return self._coming is None and self._inner.closed
 
     def __iter__(self) -> Iterator[Page]:
@@ -303,31 +600,62 @@ class Follower:
                 self._coming = None
             raise
         self._coming = None
-        return self._next() if page is None and is_left else page  # It was closed meanwhile, and goes on.
+        # An interrupted fetch returns None if `close` ended it. Start a new one in that case.
+        return self._next() if page is None and is_left else page
 
     def iter_bytes(self) -> Iterator[bytes]:
-        """See ``durable_streams_client.Follower.iter_bytes``."""
+        """Iterate over the raw data.
+
+        Yields:
+            The data of each page. For a JSON stream, this is an array of the page's messages.
+        """
         for page in self:
             yield page.data
 
     def iter_text(self, encoding: str = "utf-8") -> Iterator[str]:
-        """See ``durable_streams_client.Follower.iter_text``."""
+        """Iterate over the data as text. Characters that span two appends are decoded correctly.
+
+        Args:
+            encoding: The text encoding.
+
+        Yields:
+            The text of each page.
+
+        Raises:
+            UnicodeDecodeError: The data is invalid in this encoding.
+        """
         decoder = codecs.getincrementaldecoder(encoding)()
         for page in self:
             if text := decoder.decode(page.data):
                 yield text
 
     def iter_json(self) -> Iterator[Any]:
-        """See ``durable_streams_client.Follower.iter_json``."""
+        """Iterate over the messages of a JSON stream.
+
+        ``offset`` advances by pages, not by messages. Calling ``commit`` in the middle of a page therefore also commits
+        the page's remaining messages, and a restart skips them. To commit safely, iterate over pages.
+
+        Yields:
+            Each decoded message.
+
+        Raises:
+            ValueError: The stream is not a JSON stream.
+        """
         for page in self:
             yield from page.json()
 
     def commit(self) -> None:
-        """See ``durable_streams_client.Follower.commit``."""
+        """Save the current offset in the offset store.
+
+        This marks the entire last page as processed, including messages that ``iter_json`` has not yet yielded.
+
+        Raises:
+            ValueError: The consumer has no offset store.
+        """
         self._loop.run(self._inner.save(self.offset))
 
     def close(self) -> None:
-        """See ``durable_streams_client.Follower.aclose``."""
+        """Cancel the underlying request and end any iteration in progress. Iterating again reconnects."""
         self._loop.run(self._inner.aclose())
 
     def __enter__(self) -> Self:
@@ -340,25 +668,46 @@ class Follower:
 
 
 class Producer:
-    """See ``durable_streams_client.Producer``."""
+    """A blocking, idempotent, batching writer for one stream. Created by ``Stream.producer``.
+
+    Leaving a ``with`` block normally flushes all records. Leaving it with an exception drops the records not yet sent.
+
+    Records of a non-JSON stream are concatenated, so include a delimiter such as a newline. After a permanent failure,
+    every unacknowledged record and every later call fails.
+
+    Callbacks on the futures from ``append`` run on the client's background thread and must not call blocking methods.
+    """
 
     def __init__(self, loop: LoopThread, inner: producer.Producer) -> None:
         self._loop, self._inner = loop, inner
 
     @property
     def id(self) -> str:
-        """Names it for ever in the stream."""
+        """The producer ID, under which the stream deduplicates batches."""
         return self._inner.id
 
     @property
     def epoch(self) -> int:
-        """Of what is sent now."""
+        """The current epoch. With ``auto_claim``, it may increase until the first batch is committed."""
         return self._inner.epoch
 
     def append(self, record: Any) -> "Future[AppendResult]":
-        """See ``durable_streams_client.Producer.append``; the future is one of ``concurrent.futures``."""
+        """Add a record to the current batch. Waits for buffer space, but not for the commit.
+
+        Args:
+            record: For a JSON stream, a JSON-serializable value or the ``bytes`` of one JSON value, stored as one
+                message. For other streams, ``bytes``, or a ``str``, which is encoded as UTF-8.
+
+        Returns:
+            A future for the result of the record's batch. It may be ignored, because ``flush`` raises any failure.
+
+        Raises:
+            TypeError, ValueError: The record is empty or does not suit the stream's content type.
+            ClientClosedError: The producer is closed.
+            DurableStreamError: An earlier batch failed (see ``flush``), or the content type could not be fetched.
+        """
         acknowledged: Future[AppendResult] = Future()
-        acknowledged.set_running_or_notify_cancel()  # From here on nobody can call it off.
+        acknowledged.set_running_or_notify_cancel()  # Make the future uncancellable.
         self._loop.run(self._append(record, acknowledged))
         return acknowledged
 
@@ -373,15 +722,37 @@ class Producer:
         self._loop.track(acknowledged)
 
     def flush(self) -> None:
-        """See ``durable_streams_client.Producer.flush``."""
+        """Wait until all records appended so far are committed.
+
+        Raises:
+            ProducerFencedError: Another instance with this ID has a higher epoch, or has already used this epoch.
+            OutcomeUnknownError: Some records may or may not have been committed.
+            UnavailableError: A batch could not be delivered within ``delivery_timeout_s`` seconds.
+            DurableStreamError: A batch was rejected, for example because the stream is closed or deleted.
+        """
         self._loop.run(self._inner.flush())
 
     def close_stream(self) -> AppendResult:
-        """See ``durable_streams_client.Producer.close_stream``."""
+        """Flush, then permanently close the stream and this producer (PROTOCOL 5.3).
+
+        Unlike ``Stream.close``, this is sent as a producer batch, so a fenced producer cannot close the stream.
+
+        Returns:
+            The result; ``next_offset`` is the stream's final offset.
+
+        Raises:
+            StreamClosedError: Another writer has already closed the stream.
+            ProducerFencedError: Another instance with this ID has taken over.
+            DurableStreamError: Any other failure, as for ``flush``.
+        """
         return self._loop.run(self._inner.close_stream())
 
     def close(self) -> None:
-        """See ``durable_streams_client.Producer.aclose``."""
+        """Flush and reject further records. The stream stays open.
+
+        Raises:
+            DurableStreamError: A batch failed, as for ``flush``.
+        """
         self._loop.run(self._inner.aclose())
 
     def __enter__(self) -> Self:
@@ -394,63 +765,202 @@ class Producer:
 
 
 class Subscription:
-    """See ``durable_streams_client.Subscription``."""
+    """A blocking handle to a subscription: a durable cursor over many streams that wakes a worker on new data."""
 
     def __init__(self, loop: LoopThread, inner: subscription.Subscription) -> None:
         self._loop, self._inner = loop, inner
 
     @property
     def id(self) -> str:
-        """Its name."""
+        """The subscription's name."""
         return self._inner.id
 
-    def create(self, pattern: str | None = None, **options: Any) -> SubscriptionInfo:
-        """See ``durable_streams_client.Subscription.create``."""
-        return self._loop.run(self._inner.create(pattern, **options))
+    def create(
+        self,
+        pattern: str | None = None,
+        *,
+        streams: Sequence[str] = (),
+        webhook: str | None = None,
+        wake_stream: str | None = None,
+        lease_s: float = 30.0,
+        description: str | None = None,
+        timeout_s: float | None = None,
+    ) -> SubscriptionInfo:
+        """Create the subscription, or confirm that an identical one exists (PROTOCOL 6.2).
+
+        Data that the streams already hold counts as acknowledged.
+
+        Args:
+            pattern: A glob over stream paths: ``*`` matches one segment and ``**`` any number of segments.
+            streams: Paths to link explicitly. The streams need not exist yet.
+            webhook: The URL to notify of new data. If None, workers claim the work; see ``worker``.
+            wake_stream: The stream that notifies those workers, created if necessary. Several subscriptions may share
+                one. Defaults to ``wakes/NAME``.
+            lease_s: How long a lease lasts without a heartbeat, from 1 to 600 seconds.
+            description: Free text.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The subscription's configuration and current state.
+        Raises:
+            SubscriptionExistsError: A subscription with this name has a different configuration.
+            BadRequestError: An argument is invalid, or the server's ``webhooks.allow`` does not permit the URL.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
+        return self._loop.run(
+            self._inner.create(
+                pattern,
+                streams=streams,
+                webhook=webhook,
+                wake_stream=wake_stream,
+                lease_s=lease_s,
+                description=description,
+                timeout_s=timeout_s,
+            )
+        )
 
     def read(self, *, timeout_s: float | None = None) -> SubscriptionInfo:
-        """See ``durable_streams_client.Subscription.read``."""
+        """Fetch the subscription (PROTOCOL 6.3).
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The configuration, the current state and the linked streams.
+
+        Raises:
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         return self._loop.run(self._inner.read(timeout_s=timeout_s))
 
     def delete(self, *, timeout_s: float | None = None) -> None:
-        """See ``durable_streams_client.Subscription.delete``."""
+        """Delete the subscription if it exists. Its wake stream is kept.
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         self._loop.run(self._inner.delete(timeout_s=timeout_s))
 
     def link(self, *paths: str, timeout_s: float | None = None) -> None:
-        """See ``durable_streams_client.Subscription.link``."""
+        """Link streams explicitly, starting at their tails (PROTOCOL 6.4).
+
+        Args:
+            paths: The paths of the streams, which need not exist yet.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         self._loop.run(self._inner.link(*paths, timeout_s=timeout_s))
 
     def unlink(self, *paths: str, timeout_s: float | None = None) -> None:
-        """See ``durable_streams_client.Subscription.unlink``."""
+        """Remove explicit links. A stream that matches the pattern stays linked.
+
+        Args:
+            paths: The paths of the streams.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         self._loop.run(self._inner.unlink(*paths, timeout_s=timeout_s))
 
-    def claim(self, worker: str, *, timeout_s: float | None = None) -> "Claim":
-        """See ``durable_streams_client.Subscription.claim``."""
-        return Claim(self._loop, self._loop.run(self._inner.claim(worker, timeout_s=timeout_s)))
+    def claim(self, worker: str, *, idempotency_key: str = "", timeout_s: float | None = None) -> "Claim":
+        """Acquire the lease on the pending work (PROTOCOL 7.2). Most callers should use ``Worker`` instead.
 
-    def worker(self, name: str = "", **options: Any) -> "Worker":
-        """See ``durable_streams_client.Subscription.worker``."""
-        return Worker(self._loop, self._inner.worker(name, **options))
+        Args:
+            worker: The worker's display name.
+            idempotency_key: A random value. If a call times out after acquiring the lease, another call with the same
+                key receives that lease and not ``ClaimedError``. Only gRPC supports it.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The claim. The caller must renew it with ``Claim.ack`` before the lease expires.
+
+        Raises:
+            NoWorkError: No stream has unacknowledged data.
+            ClaimedError: Another worker holds the lease.
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect.
+        """
+        return Claim(
+            self._loop, self._loop.run(self._inner.claim(worker, idempotency_key=idempotency_key, timeout_s=timeout_s))
+        )
+
+    def worker(self, name: str = "", *, max_bytes: int = 0, idle_s: float | None = None) -> "Worker":
+        """Create a worker that processes this subscription's pending data.
+
+        Args:
+            name: The display name of the lease holder. Defaults to a unique name.
+            max_bytes: The maximum size of a work item, unless a single append is larger. 0 selects the server's limit,
+                about 1 MiB. Ignored over HTTP.
+            idle_s: Stop after this many seconds without work. None waits indefinitely.
+
+        Returns:
+            The worker. Enter it as a context manager, then iterate over it.
+        """
+        return Worker(self._loop, self._inner.worker(name, max_bytes=max_bytes, idle_s=idle_s))
 
 
 class Claim:
-    """See ``durable_streams_client.Claim``."""
+    """An exclusive lease on pending work. It lasts as long as the worker keeps calling ``ack``.
+
+    Attributes:
+        generation: Greater than that of every earlier claim, so it can fence writes to other systems.
+        streams: The streams with unacknowledged data.
+        lease_s: The number of seconds after the last ``ack`` at which another worker may claim the work.
+    """
 
     def __init__(self, loop: LoopThread, inner: claim.Claim) -> None:
         self._loop, self._inner = loop, inner
         self.generation, self.streams, self.lease_s = inner.generation, inner.streams, inner.lease_s
 
     def ack(self, offsets: Mapping[str, Offset], *, done: bool = False, timeout_s: float | None = None) -> bool:
-        """See ``durable_streams_client.Claim.ack``."""
+        """Acknowledge processed data, and renew or end the lease.
+
+        Args:
+            offsets: For each stream path, the offset before which all data is processed. Empty for a heartbeat.
+            done: End the lease. Unacknowledged data goes to the next worker.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            Whether the lease ended with work still pending.
+
+        Raises:
+            WorkLostError: The lease had already ended. Nothing was acknowledged.
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect.
+        """
         return self._loop.run(self._inner.ack(offsets, done=done, timeout_s=timeout_s))
 
     def release(self, *, timeout_s: float | None = None) -> None:
-        """See ``durable_streams_client.Claim.release``."""
+        """End the lease without acknowledging anything, so that another worker is woken.
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            WorkLostError: The lease had already ended.
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         self._loop.run(self._inner.release(timeout_s=timeout_s))
 
 
 class Worker:
-    """See ``durable_streams_client.Worker``."""
+    """A blocking iterator of ``Work``. Requesting the next item marks the previous one as processed.
+
+    Iterate inside a ``with`` block. An exception or ``break`` releases the current item and all later ones to another
+    worker. If a worker crashes, its work is released when its lease expires. Delivery is therefore at least once.
+    """
 
     def __init__(self, loop: LoopThread, inner: worker.Worker) -> None:
         self._loop, self._inner = loop, inner
@@ -461,7 +971,11 @@ class Worker:
             yield work
 
     def close(self) -> None:
-        """See ``durable_streams_client.Worker.aclose``."""
+        """Acknowledge the processed work and release the rest.
+
+        Raises:
+            DurableStreamError: The acknowledgement failed. The work is redelivered when the lease expires.
+        """
         self._loop.run(self._inner.aclose())
 
     def __enter__(self) -> Self:
@@ -475,5 +989,5 @@ class Worker:
 
 
 async def _next(iterator: Any) -> Any:
-    """The next of an async iterator; None: there is none."""
+    """Return the next item of an async iterator, or None at its end."""
     return await anext(iterator, None)

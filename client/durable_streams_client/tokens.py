@@ -1,12 +1,12 @@
-"""Tokens that say what may be done, made by who has the signing key of a cluster: a backend, for its browsers.
+"""Offline minting of scoped access tokens with a cluster's signing key, typically by a backend for its browsers.
 
 ::
 
     token = tokens.mint(key, read="chats/42", ttl_s=3600)
     url = f"https://streams.example.com/v1/stream/chats/42?access_token={token}"
 
-They are JWTs (RFC 7519), and nothing has to be asked to make one. Whoever has a token can do what it says until it
-ends: give each user one of their own, that allows as little as will do, for as short a time.
+Tokens are JWTs (RFC 7519). Anyone who holds one has its scopes until it expires, so give each user a separate token
+with the narrowest scopes and the shortest lifetime that suffice.
 """
 
 import base64
@@ -20,12 +20,12 @@ from pathlib import Path
 from urllib.parse import quote
 
 ISSUER = "durable-streams"
-"""Of tokens that are signed with a cluster's own keys."""
+"""The ``iss`` claim of tokens that are signed with a cluster's own keys."""
 MIN_KEY = 32
-"""Characters."""
+"""The minimum length of a signing key, in characters."""
 
 Paths = str | Sequence[str]
-"""One path or several. One that ends with ``/`` stands for all that is below it, ``*`` for every stream."""
+"""One or more stream paths. A trailing ``/`` matches all paths under that prefix, and ``*`` matches every stream."""
 
 
 def mint(
@@ -38,30 +38,33 @@ def mint(
     subject: str = "",
     ttl_s: float = 3600.0,
 ) -> str:
-    """A token.
+    """Create a signed access token. This sends no request.
 
     Args:
-        key: The first of ``signing.keys`` in the cluster's auth-file.
-        read: What may be read, live or not.
-        append: What may be appended to, and closed.
-        create: What may be created.
-        allow: More, as in the auth-file: ``delete:chats/42``, ``list:chats/``, ``admin``. Paths are percent-encoded
-            there.
-        subject: Who it is for. Limits are kept by subject; without one, each token has its own.
-        ttl_s: For how long it holds, in seconds.
+        key: The first entry of ``signing.keys`` in the cluster's auth file.
+        read: The paths that the holder may read, including live reads.
+        append: The paths that the holder may append to and close.
+        create: The paths that the holder may create.
+        allow: Further scopes in the auth file's syntax, with percent-encoded paths: ``delete:chats/42``,
+            ``list:chats/`` or ``admin``.
+        subject: The principal's name. Limits apply per subject, or per token if there is no subject.
+        ttl_s: The token's lifetime, in seconds.
+
+    Returns:
+        The encoded JWT.
 
     Raises:
-        ValueError: the key is too short, or the token would allow nothing, or never.
+        ValueError: The key is too short, ``ttl_s`` is not positive, or the scopes are empty or contain a space.
     """
     if len(key) < MIN_KEY:
-        raise ValueError(f"a signing key has {MIN_KEY} characters or more")
+        raise ValueError(f"the signing key must have at least {MIN_KEY} characters")
     if ttl_s <= 0:
-        raise ValueError(f"a token that holds for {ttl_s:g} seconds is of no use")
+        raise ValueError(f"the token lifetime must be positive, got {ttl_s:g} seconds")
     grants = [*_grants("read", read), *_grants("append", append), *_grants("create", create), *allow]
     if not grants:
-        raise ValueError("a token has to allow something")
+        raise ValueError("a token requires at least one scope")
     if any(" " in each for each in grants):
-        raise ValueError("a grant has no spaces: write %20 in its path")
+        raise ValueError("a scope must not contain spaces: write %20 in its path")
     now_s = datetime.now(UTC).timestamp()
     claims = {"iss": ISSUER, "iat": int(now_s), "exp": int(now_s + ttl_s) + 1, "scope": " ".join(grants)}
     if subject:
@@ -71,11 +74,17 @@ def mint(
 
 
 def signing_key(auth_file: Path) -> str:
-    """The key that signs tokens of a cluster, out of its auth-file.
+    """Read the current signing key from a cluster's auth file.
+
+    Args:
+        auth_file: The path of the TOML file.
+
+    Returns:
+        The first entry of ``signing.keys``.
 
     Raises:
-        OSError: the file cannot be read.
-        ValueError: it has no key.
+        OSError: The file cannot be read.
+        ValueError: The file is invalid or has no signing key.
     """
     try:
         return str(tomllib.loads(auth_file.read_text(encoding="utf-8"))["signing"]["keys"][0])

@@ -1,4 +1,4 @@
-"""What is asked for and what comes back, as values."""
+"""Immutable request and result types."""
 
 import json
 from collections.abc import Callable
@@ -7,63 +7,66 @@ from functools import lru_cache
 from typing import Any, Literal
 
 Offset = str
-"""A place in a stream, as the server gave it out: opaque, and in the order of the stream when compared as text."""
+"""An opaque position in a stream, issued by the server. Offsets sort lexicographically in stream order."""
 
 START: Offset = "-1"
-"""Where what is kept of a stream begins."""
+"""The start of a stream's retained data."""
 NOW: Offset = "now"
-"""Where it ends: only what comes is read."""
+"""The current tail of a stream. Reading from it returns only new data."""
 
 Token = str | Callable[[], str]
-"""Who a client is. A function is asked before each call, for tokens that end: it must not wait for anything."""
+"""A bearer token, or a non-blocking function that is called before each request to provide a current one."""
 
 
 @dataclass(frozen=True, slots=True)
 class CreateResult:
-    """What is there after a create."""
+    """The result of creating a stream."""
 
     existed: bool
-    """It was there before, as asked."""
+    """Whether the stream already existed with the same configuration."""
     content_type: str
     next_offset: Offset
-    """Where it ends."""
+    """The tail offset."""
     closed: bool
     ttl_s: int | None
-    """Seconds after the last append or read at which it ends; None: never by that."""
+    """The number of seconds after the last append or read at which the stream expires, if it has a TTL."""
     expires_at_ms: int | None
-    """When it ends, in Unix milliseconds; None: never by that."""
+    """The Unix time in milliseconds at which the stream expires, if it has a fixed expiry."""
     resent: bool = False
-    """It was sent more than once: if it existed, that may be by the sending whose answer was lost, or by others, who
-    gave it another content."""
+    """Whether the request was resent after a lost response.
+
+    If ``existed`` is also set, either the first attempt created the stream, or another client did, possibly with
+    different initial data.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class AppendResult:
-    """An append that is stored, durably on a majority of the voters."""
+    """The result of an append that a quorum has durably committed."""
 
     next_offset: Offset
-    """Where it ends; of a duplicate, where the original did, and empty if the server does not say so."""
+    """The offset just after the data. For a duplicate, that of the original, or empty if the server omits it."""
     closed: bool = False
-    """The stream takes no more."""
+    """Whether the stream is now closed."""
     duplicate: bool = False
-    """This batch of the producer was stored before."""
+    """Whether this producer batch had already been committed."""
     resent: bool = False
-    """It was sent more than once: what was stored before may be of the sending whose answer was lost."""
+    """Whether the request was resent after a lost response. A duplicate may then stem from the first attempt."""
     producer_epoch: int | None = None
-    """Of a producer: the newest batch of it that is stored, by its epoch"""
+    """The epoch of the producer's latest committed batch. None without a producer."""
     producer_seq: int | None = None
-    """and its number there."""
+    """The sequence number of that batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class HeadResult:
-    """What is known of a stream besides its data."""
+    """The metadata of a stream. ``ttl_s`` and ``expires_at_ms`` are as in ``CreateResult``."""
 
     content_type: str
     offset: Offset
-    """Where it ends."""
+    """The tail offset."""
     first_offset: Offset
-    """Where what is kept of it begins; empty over HTTP when that is the start."""
+    """The first retained offset. Empty over HTTP if that is the start of the stream."""
     closed: bool
     ttl_s: int | None
     expires_at_ms: int | None
@@ -71,7 +74,7 @@ class HeadResult:
 
 @dataclass(frozen=True, slots=True)
 class ListedStream:
-    """One stream of a list."""
+    """The path and metadata of a stream in a listing. ``next_offset`` is its tail."""
 
     path: str
     content_type: str
@@ -84,76 +87,96 @@ class ListedStream:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Whole appends, in order."""
+    """A sequence of complete, consecutive appends."""
 
     bodies: tuple[bytes, ...]
-    """One for each append; of a JSON stream, its messages with a comma between each two. Over HTTP all are one."""
+    """One body per append; for JSON, its comma-separated messages. Over HTTP, all appends form a single body."""
     offset: Offset
-    """Where the first one begins."""
+    """The offset of the first append."""
     next_offset: Offset
-    """Where the last one ends: from here a reader goes on."""
+    """The offset just after the last append, from which to continue reading."""
     up_to_date: bool
-    """Nothing more was there."""
+    """Whether the page reached the stream's tail."""
     closed: bool
-    """The stream is closed, and this is its end."""
+    """Whether the stream is closed and this is its last page."""
     content_type: str
     lag_bytes: int | None = None
-    """Bytes of the stream behind this page, when it was made; None: not known (over HTTP, unless up to date)."""
+    """The number of bytes after this page when it was read. Over HTTP, None unless the page is up to date."""
     stream: str = ""
-    """Names the stream for ever, so that another one at the same path is told from it; empty over HTTP."""
+    """The stream's unique ID, which changes if the path is deleted and recreated. Empty over HTTP."""
     ttl_s: int | None = None
-    """As of ``CreateResult``; None over HTTP, too."""
+    """The stream's TTL in seconds, if any. Always None over HTTP."""
     expires_at_ms: int | None = None
-    """As of ``CreateResult``; None over HTTP, too."""
+    """The stream's fixed expiry in Unix milliseconds, if any. Always None over HTTP."""
     after_cr: bool = False
-    """Of text: the append before ends with a carriage return, and the first one here begins with a line feed: one line
-    end. Not told over HTTP."""
+    """Whether the page's leading LF completes a CRLF that began in the previous append. Text and gRPC only."""
     eras: tuple[Offset, ...] = ()
-    """Of JSON, for gateways: where each generation of offsets begins that an append here has. Not told over HTTP."""
+    """The first offset of each offset generation in this page, for gateways. JSON and gRPC only."""
     compacted_bytes: int = 0
-    """Before this place of the stream, changes may be left out that later ones made void. Not told over HTTP."""
+    """The byte position before which compaction may have removed superseded changes. gRPC only."""
     ends: tuple[int, ...] = ()
-    """Where each append ends, in bytes, if the page begins before that place: it does not follow from their lengths."""
+    """The byte position at which each append ends, if the page starts before ``compacted_bytes``.
+
+    In the compacted prefix, positions cannot be derived from the lengths of the bodies.
+    """
 
     @property
     def is_json(self) -> bool:
-        """Whether the stream is one of JSON messages."""
+        """Whether the stream holds JSON messages."""
         return is_json(self.content_type)
 
     @property
     def data(self) -> bytes:
-        """All of them; of a JSON stream, a JSON array of the messages. Joined each time it is asked for."""
+        """The concatenated bodies; for a JSON stream, an array of the messages. Computed on each access."""
         if self.is_json:
             return b"[" + b",".join(self.bodies) + b"]"
         return self.bodies[0] if len(self.bodies) == 1 else b"".join(self.bodies)
 
     def text(self, encoding: str = "utf-8") -> str:
-        """The data as text. Raises UnicodeDecodeError; a stream of text may have one character in two appends."""
+        """Decode the page as text.
+
+        Args:
+            encoding: The text encoding.
+
+        Returns:
+            The decoded data.
+
+        Raises:
+            UnicodeDecodeError: The data is invalid, or a character spans two pages. ``Consumer.iter_text`` handles the
+                latter.
+        """
         return self.data.decode(encoding)
 
     def json(self) -> list[Any]:
-        """The messages. Raises ValueError when it is no JSON stream."""
+        """Decode the page's messages.
+
+        Returns:
+            The messages, in stream order.
+
+        Raises:
+            ValueError: The stream is not a JSON stream.
+        """
         if not self.is_json:
-            raise ValueError(f"a stream of {self.content_type} has no JSON messages")
+            raise ValueError(f"cannot decode JSON messages from a {self.content_type} stream")
         messages: list[Any] = json.loads(self.data)
         return messages
 
 
 @dataclass(frozen=True, slots=True)
 class Fork:
-    """Of which stream one is made, and where it parts from it."""
+    """The source of a fork and the point at which the fork diverges."""
 
     source: str
-    """Its path."""
+    """The path of the source stream."""
     offset: Offset | None = None
-    """None: at its end."""
+    """The divergence offset, or None for the tail."""
     sub_offset: int = 0
-    """So many messages (JSON) or bytes behind ``offset``."""
+    """The number of additional messages (JSON streams) or bytes to inherit after ``offset``."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProducerBatch:
-    """The place of one append among those of a producer (PROTOCOL 5.2.1)."""
+    """The producer ID, epoch and sequence number of one append (PROTOCOL 5.2.1)."""
 
     id: str
     epoch: int
@@ -162,7 +185,7 @@ class ProducerBatch:
 
 @dataclass(frozen=True, slots=True)
 class CreateRequest:
-    """A stream that is to be there."""
+    """A request to create a stream."""
 
     path: str
     content_type: str | None = None
@@ -172,12 +195,12 @@ class CreateRequest:
     body: bytes = b""
     fork: Fork | None = None
     owner: str = ""
-    """For whom a gateway asks."""
+    """The principal on whose behalf a gateway creates the stream."""
 
 
 @dataclass(frozen=True, slots=True)
 class AppendRequest:
-    """An append, a close, or both."""
+    """A request to append to a stream, close it, or both."""
 
     path: str
     body: bytes = b""
@@ -189,13 +212,13 @@ class AppendRequest:
 
     @property
     def is_idempotent(self) -> bool:
-        """Whether it may be sent again when nobody knows what became of it."""
+        """Whether the request can safely be resent after an ambiguous failure."""
         return self.producer is not None or not self.body
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteRequest:
-    """A stream that is to be gone."""
+    """A request to delete a stream."""
 
     path: str
 
@@ -225,7 +248,7 @@ class LinkedStream:
     explicit: bool
     """Whether it was linked by path and not only matched by the pattern."""
     offset: Offset
-    """Everything before this offset is acknowledged."""
+    """The offset before which all data is acknowledged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,14 +286,14 @@ class SubscriptionInfo:
     generation: int
     """The generation of the latest wake."""
     created_at_ms: int
-    """Unix time."""
+    """The creation time, in Unix milliseconds."""
     signing_key_id: str | None
     """The key that currently signs webhook requests."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseRef:
-    """Identifies a lease. The worker token proves that the caller holds it."""
+    """A reference to a lease. The worker token proves that the caller holds it."""
 
     subscription: str
     wake_id: str
@@ -289,7 +312,7 @@ class LeaseGrant:
 
 @dataclass(frozen=True, slots=True)
 class StreamAck:
-    """Acknowledges all data of a stream before an offset."""
+    """An acknowledgement of all data in a stream before an offset."""
 
     path: str
     offset: Offset
@@ -324,5 +347,5 @@ class CallOptions:
 
 @lru_cache(maxsize=256)
 def is_json(content_type: str) -> bool:
-    """Whether a stream of this type is one of JSON messages (PROTOCOL 9.1)."""
+    """Return whether streams of this content type hold JSON messages (PROTOCOL 9.1)."""
     return content_type.partition(";")[0].strip().lower() == "application/json"

@@ -2,7 +2,7 @@
 
 - ``stream``: ``Stream``, the handle.
 - ``producer``: ``Producer``, for batched, idempotent appends.
-- ``consumer``: ``Follower``, a tailing reader that resumes after failures, and its offset stores.
+- ``consumer``: ``Consumer``, a tailing reader that resumes after failures, and its offset stores.
 
 Depends on ``transport`` and the packages below it.
 """

@@ -1,4 +1,4 @@
-"""A reader that goes on: whatever node dies, it resumes where it was."""
+"""The consumer, which tails a stream and resumes after node failures, and its offset stores."""
 
 import asyncio
 import codecs
@@ -23,14 +23,29 @@ if TYPE_CHECKING:
 
 
 class OffsetStore(Protocol):
-    """Keeps how far readers came, by name: in a file, or where what they make of the data is kept, too."""
+    """Storage for committed consumer offsets, keyed by consumer name.
+
+    Implement it to keep offsets in the same database as the results of processing.
+    """
 
     async def load(self, name: str) -> Offset | None:
-        """Where the reader was; None: it never said."""
+        """Load a consumer's committed offset.
+
+        Args:
+            name: The consumer's name.
+
+        Returns:
+            The offset, or None if the consumer has never committed.
+        """
         ...
 
     async def save(self, name: str, offset: Offset) -> None:
-        """The reader has done with everything before ``offset``."""
+        """Store a consumer's committed offset.
+
+        Args:
+            name: The consumer's name.
+            offset: The offset before which all data is processed.
+        """
         ...
 
 
@@ -42,7 +57,7 @@ _WRITING = threading.Lock()
 
 @contextmanager
 def _alone(path: Path) -> Iterator[None]:
-    """Be the only one who changes a file, of all threads and, but on Windows, of all processes."""
+    """Lock a file against other threads and, except on Windows, against other processes."""
     with _WRITING:
         if sys.platform == "win32":
             yield
@@ -53,18 +68,45 @@ def _alone(path: Path) -> Iterator[None]:
 
 
 class FileOffsetStore:
-    """In one JSON file, which is replaced as a whole; several stores may share it. A file ``.lock`` is beside it."""
+    """An ``OffsetStore`` in a JSON file that is replaced atomically.
+
+    Several stores may share the file. They coordinate through a ``.lock`` file next to it.
+    """
 
     def __init__(self, path: str | Path) -> None:
-        """``path`` need not be there; its folder must."""
+        """Configure the store without opening the file.
+
+        Args:
+            path: The file, which is created on the first save. Its directory must exist.
+        """
         self._path = Path(path)
 
     async def load(self, name: str) -> Offset | None:
-        """See ``OffsetStore``. Raises ValueError when the file is none of these."""
+        """Load a consumer's committed offset.
+
+        Args:
+            name: The consumer's name.
+
+        Returns:
+            The offset, or None if the consumer has never committed.
+
+        Raises:
+            ValueError: The file is not an offset file.
+            OSError: The file cannot be read.
+        """
         return (await asyncio.to_thread(self._read)).get(name)
 
     async def save(self, name: str, offset: Offset) -> None:
-        """See ``OffsetStore``. Raises OSError."""
+        """Store a consumer's committed offset.
+
+        Args:
+            name: The consumer's name.
+            offset: The offset before which all data is processed.
+
+        Raises:
+            ValueError: The file is not an offset file.
+            OSError: The file cannot be written.
+        """
         await asyncio.to_thread(self._write, name, offset)
 
     def _read(self) -> dict[str, Offset]:
@@ -73,27 +115,32 @@ class FileOffsetStore:
         except FileNotFoundError:
             return {}
         if not isinstance(found, dict) or not all(isinstance(offset, str) for offset in found.values()):
-            raise ValueError(f"{self._path} holds no offsets: name another file")
+            raise ValueError(f"{self._path} is not an offset file: expected a JSON object of strings")
         return found
 
     def _write(self, name: str, offset: Offset) -> None:
-        with _alone(self._path):  # In the thread: whoever waits for it may be called off, and it goes on.
+        with _alone(self._path):  # Lock in the worker thread, which keeps running if the awaiting task is cancelled.
             fresh = self._path.with_name(self._path.name + ".new")
             fresh.write_text(json.dumps({**self._read(), name: offset}, indent=1), encoding="utf-8")
             fresh.replace(self._path)
 
 
 class Follower:
-    """Pages of one stream, in order and without gap; ends behind the last one of a closed stream.
+    """An iterator over the pages of one stream, in order and without gaps. Created by ``Stream.consume``.
 
     ::
 
-        async for page in stream.follow():
+        async for page in stream.consume():
             ...
-            # where to go on after a restart: page.next_offset
+            # To resume after a restart, store page.next_offset.
 
-    A page has whole appends, never none. Whoever breaks out of the loop may go on later; ``async with`` or ``aclose``
-    ends the call.
+    Each page contains at least one append, and only complete appends. Iteration ends after the last page of a closed
+    stream. After a ``break``, iterating again continues at the next page. ``async with`` or ``aclose`` cancels the
+    underlying request.
+
+    The consumer retries transient failures on other nodes. Iteration raises ``StreamNotFoundError`` if the stream is
+    missing or was replaced, ``RetentionGoneError`` if the offset is no longer retained, and ``UnavailableError`` after
+    ``retry_timeout_s`` seconds of failures.
     """
 
     def __init__(
@@ -109,13 +156,13 @@ class Follower:
         self._session = session
         self._stream = stream
         self.offset = offset
-        """Where the next page begins; None: it is not known yet."""
+        """The offset of the next page, or None until the start offset is resolved."""
         self.up_to_date = False
-        """Nothing more was there when the server last said something."""
+        """Whether the last response reached the stream's tail."""
         self.lag_bytes: int | None = None
-        """Bytes of the stream behind ``offset``, as far as the server said; None: it did not."""
+        """The number of bytes after ``offset`` as of the last response, or None if the server did not report it."""
         self.closed = False
-        """The stream is closed, and all of it was read."""
+        """Whether the stream is closed and fully consumed."""
         self._max_bytes = max_bytes
         self._store = store
         self._name = name
@@ -124,7 +171,7 @@ class Follower:
         self._pages: AsyncGenerator[Page, None] | None = None
         self._waiting: asyncio.Future[Page] | None = None
         self._left = False
-        """Somebody ended it while another task iterated."""
+        """Set by ``aclose`` to end an iteration that runs in another task."""
         self._backoff = Backoff(SystemRandom().random)
 
     def __aiter__(self) -> Self:
@@ -145,7 +192,8 @@ class Follower:
                 if not error.retryable:
                     raise
                 wait_s = self._backoff.wait_s(getattr(error, "retry_after_s", 0.0))
-                failing_s = failing_s if failing_s is not None else loop.time()  # Nothing may have come for hours.
+                # Measure from the first failure: the stream may have been idle for hours before it.
+                failing_s = failing_s if failing_s is not None else loop.time()
                 if self._patience_s is not None and loop.time() + wait_s - failing_s > self._patience_s:
                     raise UnavailableError(f"{error}; waited for {self._patience_s:g} s") from None
                 await asyncio.sleep(wait_s)
@@ -164,11 +212,12 @@ class Follower:
         waiting = self._waiting = asyncio.ensure_future(anext(pages))
         try:
             return await waiting
-        except StopAsyncIteration:  # The server has said all that it wanted to on one call.
+        except StopAsyncIteration:  # The server ended this call normally.
             self._pages = None
             return None
         except asyncio.CancelledError:
-            if waiting.done() and not waiting.cancelled():  # It came at that very moment, and nobody got it.
+            # A page arrived as the task was cancelled. Reconnect to fetch it again.
+            if waiting.done() and not waiting.cancelled():
                 waiting.exception()
                 await self._hang_up()
             task = asyncio.current_task()
@@ -182,9 +231,9 @@ class Follower:
             self._waiting = None
 
     def _takes(self, page: Page) -> bool:
-        """Whether there is something on it; what it says is known afterwards."""
+        """Update the position from a page, and return whether the page contains data."""
         if self._identity and page.stream and page.stream != self._identity:
-            raise StreamNotFoundError(f"the stream at {self._stream.path!r} is gone, and another one has its place")
+            raise StreamNotFoundError(f"stream {self._stream.path!r} was deleted and recreated")
         self._identity = page.stream or self._identity
         self._stream.content_type = page.content_type or self._stream.content_type
         self.offset, self.up_to_date, self.closed = page.next_offset, page.up_to_date, page.closed
@@ -194,19 +243,43 @@ class Follower:
     # ------------------------------------------------------------------------------------------------- other iterators
 
     async def iter_bytes(self) -> AsyncIterator[bytes]:
-        """The data, page by page."""
+        """Iterate over the raw data.
+
+        Yields:
+            The data of each page. For a JSON stream, this is an array of the page's messages.
+        """
         async for page in self:
             yield page.data
 
     async def iter_text(self, encoding: str = "utf-8") -> AsyncIterator[str]:
-        """The data as text; a character that is in two appends comes whole."""
+        """Iterate over the data as text. Characters that span two appends are decoded correctly.
+
+        Args:
+            encoding: The text encoding.
+
+        Yields:
+            The text of each page.
+
+        Raises:
+            UnicodeDecodeError: The data is invalid in this encoding.
+        """
         decoder = codecs.getincrementaldecoder(encoding)()
         async for page in self:
             if text := decoder.decode(page.data):
                 yield text
 
     async def iter_json(self) -> AsyncIterator[Any]:
-        """Messages, one by one. ``offset`` is behind the page that they are of."""
+        """Iterate over the messages of a JSON stream.
+
+        ``offset`` advances by pages, not by messages. Calling ``commit`` in the middle of a page therefore also commits
+        the page's remaining messages, and a restart skips them. To commit safely, iterate over pages.
+
+        Yields:
+            Each decoded message.
+
+        Raises:
+            ValueError: The stream is not a JSON stream.
+        """
         async for page in self:
             for message in page.json():
                 yield message
@@ -214,27 +287,36 @@ class Follower:
     # ------------------------------------------------------------------------------------------------------------ ends
 
     async def commit(self) -> None:
-        """Keep that everything before ``offset`` is done with.
+        """Save the current offset in the offset store.
+
+        This marks the entire last page as processed, including messages that ``iter_json`` has not yet yielded.
 
         Raises:
-            ValueError: there is no store.
+            ValueError: The consumer has no offset store.
         """
         await self.save(self.offset)
 
     async def save(self, offset: Offset | None) -> None:
-        """``commit`` up to another place; raises as that."""
+        """Save an explicit offset in the offset store.
+
+        Args:
+            offset: The offset before which all data is processed. If None, nothing is saved.
+
+        Raises:
+            ValueError: The consumer has no offset store.
+        """
         if self._store is None:
-            raise ValueError("this follower has no store: give one to Stream.follow")
+            raise ValueError("cannot commit: this consumer has no store; pass store= to Stream.consume")
         if offset is not None:
             await self._store.save(self._name, offset)
 
     async def aclose(self) -> None:
-        """End the call, and whoever iterates; iterating again begins another one."""
+        """Cancel the underlying request and end any iteration in progress. Iterating again reconnects."""
         self._left = True
         while (waiting := self._waiting) is not None:
             waiting.cancel()
             await asyncio.wait({waiting})
-            await asyncio.sleep(0)  # Whoever waited goes on now.
+            await asyncio.sleep(0)  # Let the iterating task observe the cancellation.
         await self._hang_up()
 
     async def _hang_up(self) -> None:

@@ -27,33 +27,36 @@ RECORD_COST = 128
 """The bookkeeping bytes charged for each unacknowledged record, in addition to its size."""
 
 Acknowledgement = asyncio.Future[AppendResult]
-"""Resolves to the result of a record's batch once the batch is committed."""
+"""A future that resolves to the result of a record's batch once the batch is committed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProducerLimits:
-    """Bounds of a producer. Sizes in bytes, times in seconds."""
+    """The batching, buffering and timeout settings of a producer."""
 
     batch_bytes: int = 256 * 1024
-    """A batch is one append: at most so large, unless one record is larger."""
+    """The maximum size of a batch, unless a single record is larger. Each batch is one append."""
     batch_records: int = 5_000
+    """The maximum number of records in a batch."""
     linger_s: float = 0.0
-    """How long a record waits for others while a batch could leave. With 0 none waits: a batch is what gathered while
-    as many as may be under way were."""
+    """The time in seconds that a record waits for its batch to fill.
+
+    With 0, records still accumulate while the maximum number of batches is in flight.
+    """
     in_flight: int = 8
-    """Batches that left and are not acknowledged."""
+    """The maximum number of batches that are sent but not yet acknowledged."""
     buffered_bytes: int = 8 * 1024 * 1024
-    """Records that are not acknowledged, each with 128 bytes of what is known of it; an append waits for room."""
+    """The maximum size of all unacknowledged records, plus 128 bytes each. ``append`` waits when it is reached."""
     delivery_timeout_s: float = 120.0
-    """A batch that is not acknowledged after so long fails, and with it the producer."""
+    """The time in seconds after which an unacknowledged batch fails, and with it the producer."""
 
     def __post_init__(self) -> None:
-        """Raise ValueError when a bound is none."""
+        """Raise ValueError if a setting is out of range."""
         for name in ("batch_bytes", "batch_records", "in_flight", "buffered_bytes", "delivery_timeout_s"):
             if getattr(self, name) <= 0:
-                raise ValueError(f"{name} must be more than 0")
+                raise ValueError(f"{name} must be positive, got {getattr(self, name)}")
         if self.linger_s < 0:
-            raise ValueError("linger_s must not be less than 0")
+            raise ValueError(f"linger_s must not be negative, got {self.linger_s}")
 
 
 class Accumulator:
@@ -97,35 +100,37 @@ class Accumulator:
 
 
 class _Batch:
-    """One append: it keeps its number until it is acknowledged."""
+    """A batch of records that is sent as one append. It keeps its sequence number across retries."""
 
     __slots__ = ("acks", "body", "closes", "cost", "is_sent", "seq", "waits")
 
     def __init__(self, seq: int, body: bytes, acks: list[Acknowledgement], cost: int, *, closes: bool = False) -> None:
         self.seq, self.body, self.acks, self.cost = seq, body, acks, cost
         self.closes = closes
-        """It has no records, and closes the stream."""
+        """Whether this is the empty batch that closes the stream."""
         self.is_sent = False
-        """It is under way, or was."""
+        """Whether the batch has been sent in the current epoch."""
         self.waits = False
-        """It was refused because one before it is missing: it goes again when that one is stored."""
+        """Whether the batch was rejected for a sequence gap. It is resent once the missing batch is committed."""
 
 
 class Producer:
-    """Of one stream. Made by ``Stream.producer``; a context manager that ends with everything acknowledged.
+    """An idempotent, batching writer for one stream. Created by ``Stream.producer``.
 
     ::
 
         async with stream.producer() as producer:
             for record in records:
-                await producer.append(record)   # waits for room only
+                await producer.append(record)  # Waits only for buffer space.
 
-    A record is stored as it is: those of a stream of bytes have nothing between them, so bring what divides them (a
-    line feed). When something fails for good, so does every record that was not acknowledged, and each later call.
+    Leaving the block normally flushes all records. Leaving it with an exception drops the records not yet sent.
 
-    One batch is under way until the first is acknowledged: only then is it known that nobody else wrote under this id
-    in this epoch. Else, with batches 0 to 3 of an earlier run stored, the new ones would be taken for these, the next
-    would be stored, and the first four never.
+    Records of a non-JSON stream are concatenated, so include a delimiter such as a newline. After a permanent failure,
+    every unacknowledged record and every later call fails.
+
+    Only one batch is in flight until the first is acknowledged, which proves that no earlier run used this ID and
+    epoch. Otherwise, if an earlier run had stored batches 0 to 3, the server would discard the first four new batches
+    as duplicates and accept the fifth.
     """
 
     def __init__(
@@ -139,25 +144,26 @@ class Producer:
         auto_claim: bool,
         limits: ProducerLimits,
     ) -> None:
-        """``is_fresh``: nobody has had this ``identity`` before. Raises ValueError: no server takes this epoch."""
+        """Initialize the producer. ``is_fresh`` means that the ID was just generated and has never been used."""
         if not 0 <= epoch < 2**53:
-            raise ValueError("epoch must be from 0 to 2**53 - 1")
+            raise ValueError(f"epoch must be from 0 to 2**53 - 1, got {epoch}")
         self._session = session
         self._stream = stream
         self.id = identity
+        """The producer ID, under which the stream deduplicates batches."""
         self.epoch = epoch
-        """Of what is sent now; with ``auto_claim`` it may grow until something was stored."""
+        """The current epoch. With ``auto_claim``, it may increase until the first batch is committed."""
         self._is_fresh = is_fresh
         self._auto_claim = auto_claim
         self._limits = limits
         self._accumulator = Accumulator(limits)
         self._acks: list[Acknowledgement] = []
-        """Of the records that gather."""
+        """The futures of the records in the accumulator."""
         self._unacknowledged: deque[_Batch] = deque()
-        """In the order of their numbers; those that were not sent yet are last."""
+        """Batches in sequence order. Unsent batches are last."""
         self._in_flight = 0
         self._gap = False
-        """A batch is missing: until it is stored, whatever is sent behind it would be refused."""
+        """Whether the server is missing a batch. It rejects all later batches until that one is committed."""
         self._seq = 0
         self._buffered = 0
         self._has_stored = False
@@ -166,21 +172,22 @@ class Producer:
         self._failure: DurableStreamError | None = None
         self._closed = False
         self._end: Acknowledgement | None = None
-        """Of the batch that closes the stream."""
+        """The future of the batch that closes the stream."""
 
     async def append(self, record: Any) -> Acknowledgement:
-        """Take one record; waits while there is no room, and not until it is stored.
+        """Add a record to the current batch. Waits for buffer space, but not for the commit.
 
         Args:
-            record: of a JSON stream, a message: anything that ``json`` encodes, or ``bytes`` that are one; else
-                ``bytes``, or a ``str`` that is stored as UTF-8.
+            record: For a JSON stream, a JSON-serializable value or the ``bytes`` of one JSON value, stored as one
+                message. For other streams, ``bytes``, or a ``str``, which is encoded as UTF-8.
 
         Returns:
-            A future with the place where it is stored. It need not be awaited: ``flush`` raises what went wrong.
+            A future for the result of the record's batch. It may be ignored, because ``flush`` raises any failure.
 
         Raises:
-            DurableStreamError: an earlier record could not be stored; see ``flush``.
-            TypeError, ValueError: it is nothing that the stream holds.
+            TypeError, ValueError: The record is empty or does not suit the stream's content type.
+            ClientClosedError: The producer is closed.
+            DurableStreamError: An earlier batch failed (see ``flush``), or the content type could not be fetched.
         """
         data = encode_record(record, self._stream.content_type or await self._stream.known_type())
         size = len(data)
@@ -205,32 +212,40 @@ class Producer:
         return ack
 
     async def flush(self) -> None:
-        """Return when every record that was taken before is stored.
+        """Wait until all records appended so far are committed.
 
         Raises:
-            ProducerFencedError: another one with this id took over, or wrote before.
-            OutcomeUnknownError: nobody knows whether some were stored.
-            DurableStreamError: the stream is closed or gone, nobody answers for ``delivery_timeout_s``, or the like.
+            ProducerFencedError: Another instance with this ID has a higher epoch, or has already used this epoch.
+            OutcomeUnknownError: Some records may or may not have been committed.
+            UnavailableError: A batch could not be delivered within ``delivery_timeout_s`` seconds.
+            DurableStreamError: A batch was rejected, for example because the stream is closed or deleted.
         """
         self._cut()
         upto = self._seq
-        while self._unacknowledged and self._unacknowledged[0].seq < upto:  # None are left behind a failure.
+        while self._unacknowledged and self._unacknowledged[0].seq < upto:  # A failure empties the queue.
             self._changed.clear()
             await self._changed.wait()
         if self._failure is not None:
             raise self._failure
 
     async def close_stream(self) -> AppendResult:
-        """Flush, let the stream take no more appends, for ever (PROTOCOL 5.3), and take no more.
+        """Flush, then permanently close the stream and this producer (PROTOCOL 5.3).
 
-        Unlike ``Stream.close`` this is one of the batches: one that was fenced off closes nothing, and neither does
-        whoever comes after another one that closed it. Raises what ``flush`` does.
+        Unlike ``Stream.close``, this is sent as a producer batch, so a fenced producer cannot close the stream.
+
+        Returns:
+            The result; ``next_offset`` is the stream's final offset.
+
+        Raises:
+            StreamClosedError: Another writer has already closed the stream.
+            ProducerFencedError: Another instance with this ID has taken over.
+            DurableStreamError: Any other failure, as for ``flush``.
         """
         if self._end is None:
             self._check()
             await self.flush()
-        if self._end is None:  # Nobody else began meanwhile.
-            self._cut()  # What others brought since.
+        if self._end is None:  # Another task may have started to close during the flush.
+            self._cut()  # Include records that other tasks appended during the flush.
             if self._failure is not None:
                 raise self._failure
             self._closed = True
@@ -242,7 +257,11 @@ class Producer:
         return await asyncio.shield(self._end)
 
     async def aclose(self) -> None:
-        """Flush, and take no more. Raises what ``flush`` does."""
+        """Flush and reject further records. The stream stays open.
+
+        Raises:
+            DurableStreamError: A batch failed, as for ``flush``.
+        """
         self._closed = True
         await self.flush()
 
@@ -255,9 +274,9 @@ class Producer:
         if error is None:
             await self.aclose()
         else:
-            self._fail(ClientClosedError("this producer was given up; what was under way may yet be stored"))
+            self._fail(ClientClosedError("this producer was aborted; batches in flight may still be committed"))
 
-    # --------------------------------------------------------------------------------------------------------- leaving
+    # --------------------------------------------------------------------------------------------------------- sending
 
     def _check(self) -> None:
         if self._failure is not None:
@@ -267,11 +286,11 @@ class Producer:
 
     @property
     def _may_send(self) -> bool:
-        """Whether another batch may leave now."""
+        """Whether another batch may be sent now."""
         return not self._gap and self._in_flight < (self._limits.in_flight if self._has_stored else 1)
 
     def _leave_soon(self) -> None:
-        """Let what gathers leave once it has waited for as long as it may, and others are out of the way."""
+        """Start the linger timer if records are waiting and a batch may be sent."""
         if self._timer is None and self._accumulator and self._may_send:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(self._accumulator.linger_left_s(loop.time()), self._on_timer)
@@ -282,7 +301,7 @@ class Producer:
             self._cut()
 
     def _cut(self) -> None:
-        """What gathers is a batch from now on."""
+        """Turn the accumulated records into a numbered batch and queue it."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -297,7 +316,7 @@ class Producer:
         self._pump()
 
     def _pump(self) -> None:
-        """Send what may leave now."""
+        """Send queued batches, up to the in-flight limit."""
         for batch in list(self._unacknowledged):
             if self._failure is not None or not self._may_send:
                 return
@@ -320,7 +339,7 @@ class Producer:
     # -------------------------------------------------------------------------------------------------------- outcomes
 
     def _answered(self, batch: _Batch, done: "asyncio.Future[AppendResult]") -> None:
-        error = ClientClosedError("it was called off") if done.cancelled() else done.exception()
+        error = ClientClosedError("the append was cancelled") if done.cancelled() else done.exception()
         self._in_flight -= 1
         if self._failure is not None:
             return
@@ -330,14 +349,14 @@ class Producer:
             batch.waits = self._gap = True
         elif isinstance(error, ProducerFencedError) and self._may_claim:
             if error.resent:
-                self._fail(OutcomeUnknownError(f"{error}; before that, this batch may have been stored"), batch)
+                self._fail(OutcomeUnknownError(f"{error}; an earlier attempt may have committed this batch"), batch)
             else:
                 self._claim(error.epoch + 1)
         else:
             self._fail(_as_stream_error(error), batch)
 
     def _waits_for_another(self, batch: _Batch, expected: int) -> bool:
-        """Whether a batch before this one is yet to be stored: it was refused for a moment, and is sent again."""
+        """Return whether the batch that the server expects is still unacknowledged, so that a retry fills the gap."""
         return self._unacknowledged[0].seq <= expected < batch.seq
 
     @property
@@ -358,14 +377,18 @@ class Producer:
         self._changed.set()
 
     def _is_ours(self, batch: _Batch, result: AppendResult) -> bool:
-        """Whether the first batch is a duplicate of itself, and not one of another run's; else that is seen to."""
+        """Return whether a first batch reported as a duplicate was written by this run.
+
+        If it was not, or if that is unknown, claim a new epoch or fail the producer.
+        """
         if self._is_fresh:
             return True
         if result.resent:
             self._fail(
                 OutcomeUnknownError(
-                    f"the first batch of producer {self.id!r} was stored in epoch {self.epoch} before: by a sending "
-                    "whose answer was lost, or by another run. Look at the stream; and give each run a larger epoch"
+                    f"the first batch of producer {self.id!r} in epoch {self.epoch} is a duplicate, either of an "
+                    "attempt whose response was lost or of another run; check the stream, and use a higher epoch for "
+                    "each run"
                 ),
                 batch,
             )
@@ -374,8 +397,8 @@ class Producer:
         else:
             self._fail(
                 ProducerFencedError(
-                    f"producer {self.id!r} wrote in epoch {self.epoch} before: nothing of what is sent was stored. "
-                    "Give each run a larger epoch, or let it find one with auto_claim=True",
+                    f"producer {self.id!r} has already used epoch {self.epoch}, so nothing was stored; "
+                    "use a higher epoch for each run, or pass auto_claim=True",
                     self.epoch,
                 ),
                 batch,
@@ -383,17 +406,17 @@ class Producer:
         return False
 
     def _claim(self, epoch: int) -> None:
-        """All of it again, in another epoch; nothing is under way in this one."""
+        """Resend all batches in a new epoch. No batch may be in flight."""
         self.epoch = epoch
         for batch in self._unacknowledged:
             batch.is_sent = False
         self._pump()
 
     def _fail(self, error: DurableStreamError, refused: _Batch | None = None) -> None:
-        """Nothing more is sent. Of others than ``refused`` that are under way nobody knows what becomes."""
+        """Fail the producer permanently. Batches in flight, other than ``refused``, get an unknown outcome."""
         if self._failure is not None:
             return
-        unknown = OutcomeUnknownError(f"it was under way when another batch failed: {error}")
+        unknown = OutcomeUnknownError(f"this batch was in flight when another batch failed: {error}")
         self._failure = error
         if self._timer is not None:
             self._timer.cancel()
@@ -409,12 +432,12 @@ class Producer:
         for ack, told in waiting:
             if not ack.done():
                 ack.set_exception(told)
-                ack.exception()  # Whoever awaits it is told; whoever does not hears of it from the producer.
+                ack.exception()  # Mark it as retrieved. Callers that ignore the future get the error from `flush`.
         self._changed.set()
 
 
 def _as_stream_error(error: BaseException) -> DurableStreamError:
-    """What is told of it."""
+    """Return an SDK error unchanged, and convert any other exception to ``OutcomeUnknownError``."""
     if isinstance(error, DurableStreamError):
         return error
     return OutcomeUnknownError(f"{type(error).__name__}: {error}; it may or may not have happened")

@@ -21,13 +21,14 @@ from durable_streams_client.types import (
 
 
 class Stream:
-    """The stream at one path. Made by ``Client.stream``; as cheap as a string."""
+    """A lightweight handle to the stream at one path. Created by ``Client.stream``."""
 
     def __init__(self, session: Session, path: str, content_type: str | None = None) -> None:
         self._session = session
         self.path = path
+        """The stream's path."""
         self.content_type = content_type
-        """Of the stream, as far as it is known here."""
+        """The stream's content type, or None if it has not been specified or fetched yet."""
 
     def __repr__(self) -> str:
         return f"Stream({self.path!r})"
@@ -42,19 +43,26 @@ class Stream:
         closed: bool = False,
         timeout_s: float | None = None,
     ) -> CreateResult:
-        """Create the stream, or confirm that it is there as asked (PROTOCOL 5.1).
+        """Create the stream, or confirm that it exists with the same configuration (PROTOCOL 5.1).
 
         Args:
-            content_type: ``application/json`` makes it a stream of messages; None: that of this handle, else
-                ``application/octet-stream``.
-            ttl_s: it ends so many seconds after the last append or read.
-            expires_at_ms: it ends then, in Unix milliseconds.
-            body: its first content, as of ``append``; ``b""`` for none.
-            closed: it takes no appends.
-            timeout_s: see ``Client``.
+            content_type: The content type. ``application/json`` creates a stream of JSON messages. Defaults to the
+                handle's content type, or else ``application/octet-stream``.
+            ttl_s: Expire the stream this many seconds after its last append or read.
+            expires_at_ms: Expire the stream at this Unix time, in milliseconds.
+            body: The initial data, encoded as for ``append``. ``b""`` creates an empty stream.
+            closed: Create the stream already closed.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The stream's metadata. If ``existed`` is set, this request did not write ``body``.
 
         Raises:
-            StreamExistsError: another one is there.
+            StreamExistsError: The stream exists with a different configuration.
+            InvalidJsonError, TooLargeError: ``body`` is invalid JSON text or exceeds ``max-append-bytes``.
+            TypeError, ValueError: ``body`` does not suit the content type.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect.
         """
         wanted = content_type or self.content_type
         first = encode(body, wanted or "application/octet-stream") if body != b"" else b""
@@ -71,21 +79,24 @@ class Stream:
         expires_at_ms: int | None = None,
         timeout_s: float | None = None,
     ) -> "Stream":
-        """Make another stream at ``path`` that has what this one has (PROTOCOL 4.2).
+        """Create a new stream that starts with this stream's data (PROTOCOL 4.2).
 
         Args:
-            path: of the fork.
-            offset: where it parts from this one; None: at its end.
-            sub_offset: so many messages (JSON) or bytes behind ``offset``.
-            ttl_s: as of ``create``.
-            expires_at_ms: as of ``create``.
-            timeout_s: see ``Client``.
+            path: The path of the new stream.
+            offset: The offset at which the fork diverges. Defaults to the tail.
+            sub_offset: The number of additional messages (JSON streams) or bytes to inherit after ``offset``.
+            ttl_s: Expire the fork this many seconds after its last append or read.
+            expires_at_ms: Expire the fork at this Unix time, in milliseconds.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
-            A handle to it.
+            A handle to the fork.
 
         Raises:
-            ForkSourceError: this stream is not there, or was deleted.
+            ForkSourceError: This stream does not exist or was deleted.
+            StreamExistsError: A different stream exists at ``path``.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect.
         """
         fork = Stream(self._session, path)
         request = CreateRequest(path, None, ttl_s, expires_at_ms, fork=Fork(self.path, offset, sub_offset))
@@ -101,22 +112,35 @@ class Stream:
         close: bool = False,
         timeout_s: float | None = None,
     ) -> AppendResult:
-        """Append once, and return when it is stored (PROTOCOL 5.2).
+        """Append data to the stream and wait until a quorum has committed it (PROTOCOL 5.2).
 
-        It is not sent again when nobody knows whether it was stored; a ``producer`` may.
+        Attempts that certainly had no effect are retried until the timeout. Data is never resent after an ambiguous
+        failure; use ``producer`` for idempotent retries.
 
         Args:
-            data: of a JSON stream, one message, anything that ``json`` encodes, or ``bytes`` that are JSON text, of
-                which an array is many messages; else ``bytes``, or a ``str`` that is stored as UTF-8.
-            stream_seq: must grow from append to append, compared byte by byte.
-            if_match: only if the stream ends at this offset.
-            close: it is the last one.
-            timeout_s: see ``Client``.
+            data: For a JSON stream, a JSON-serializable value, stored as one message (even if it is a list), or
+                ``bytes`` of JSON text, where a top-level array becomes one message per element. For other streams,
+                ``bytes``, or a ``str``, which is encoded as UTF-8.
+            stream_seq: The writer sequence (``Stream-Seq``). Must be bytewise greater than the last accepted one.
+            if_match: Append only if this is the stream's current tail offset.
+            close: Close the stream atomically with this append.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The result; ``next_offset`` is the offset just after the appended data.
 
         Raises:
-            StreamNotFoundError, StreamClosedError, ContentTypeMismatchError, TooLargeError: it was not stored.
-            OverloadedError, UnavailableError: it was not stored, and may be tried again.
-            OutcomeUnknownError: it may or may not be stored.
+            StreamNotFoundError: The stream does not exist.
+            StreamClosedError: The stream is closed.
+            ContentTypeMismatchError: The handle's content type is not the stream's.
+            SeqConflictError: ``stream_seq`` did not increase.
+            OffsetMismatchError: ``if_match`` is not the tail offset.
+            InvalidJsonError: ``data`` is invalid JSON text or an empty array.
+            TooLargeError: ``data`` exceeds the server's ``max-append-bytes``.
+            StreamFullError: The stream would exceed its size limit.
+            TypeError, ValueError: ``data`` does not suit the stream's content type.
+            OverloadedError, UnavailableError: Nothing was stored; safe to retry.
+            OutcomeUnknownError: The append may or may not have been committed.
         """
         type_ = await self.known_type(timeout_s)
         seq = stream_seq.encode() if isinstance(stream_seq, str) else stream_seq
@@ -124,26 +148,71 @@ class Stream:
         return await self._session.transport.begin_append(request, self._session.timeout(timeout_s))
 
     async def close(self, *, timeout_s: float | None = None) -> AppendResult:
-        """Let it take no more appends, for ever (PROTOCOL 5.3)."""
+        """Close the stream permanently, so that it rejects further appends (PROTOCOL 5.3). Idempotent.
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The result; ``next_offset`` is the stream's final offset.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect.
+        """
         request = AppendRequest(self.path, close=True)
         return await self._session.transport.begin_append(request, self._session.timeout(timeout_s))
 
     async def delete(self, *, timeout_s: float | None = None) -> bool:
-        """Delete it (PROTOCOL 5.4); whether its data stays until its forks are gone. Raises StreamNotFoundError."""
+        """Delete the stream (PROTOCOL 5.4).
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            Whether the server retains the data because forks still reference it. Always False over HTTP.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect.
+        """
         return await self._session.transport.delete(self.path, self._session.timeout(timeout_s))
 
     async def head(self, *, timeout_s: float | None = None) -> HeadResult:
-        """What is known of it besides its data (PROTOCOL 5.5). Raises StreamNotFoundError."""
+        """Fetch the stream's metadata (PROTOCOL 5.5).
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The content type, offsets, closed flag and expiry.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         found = await self._session.transport.head(self.path, self._session.timeout(timeout_s))
         self.content_type = found.content_type
         return found
 
     async def read(self, offset: Offset = START, *, max_bytes: int = 0, timeout_s: float | None = None) -> Page:
-        """Whole appends from ``offset`` on, up to a page (PROTOCOL 5.6); ``max_bytes`` 0: some megabyte.
+        """Read one page without waiting for new data (PROTOCOL 5.6).
+
+        Args:
+            offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned.
+            max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
+                MiB. Ignored over HTTP.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            A page of complete appends, which is empty at the tail. Continue from its ``next_offset``.
 
         Raises:
-            StreamNotFoundError: no stream is there.
-            RetentionGoneError: the data at ``offset`` is no longer kept.
+            StreamNotFoundError: The stream does not exist.
+            RetentionGoneError: The data at ``offset`` is no longer retained.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         page = await self._session.transport.read(self.path, offset, max_bytes, self._session.timeout(timeout_s))
         self.content_type = page.content_type
@@ -158,14 +227,18 @@ class Stream:
         name: str = "",
         patience_s: float | None = None,
     ) -> "Follower":
-        """What is there from an offset on, and then what is appended, as it comes: an async iterator of pages.
+        """Create a consumer that reads the existing data and then waits for new appends.
 
         Args:
-            offset: where it begins; None: where ``store`` says that it was, else where the stream begins.
-            max_bytes: of one page, at most, unless one append is larger; 0: some megabyte.
-            store: keeps how far this reader came, when it says so by ``commit``.
-            name: of this reader in ``store``; empty: the stream's path.
-            patience_s: how long (seconds) it goes on trying while nobody answers; None: for ever.
+            offset: The start offset. Defaults to the offset committed in ``store``, or else ``START``.
+            max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
+                MiB. Ignored over HTTP.
+            store: The store in which ``Consumer.commit`` saves the offset.
+            name: The consumer's key in ``store``. Defaults to the stream's path.
+            patience_s: How long to retry after consecutive failures begin, in seconds. None retries indefinitely.
+
+        Returns:
+            The consumer, an iterator of pages. It sends no request until iteration starts.
         """
         return Follower(self._session, self, offset, max_bytes, store, name or self.path, patience_s)
 
@@ -177,21 +250,37 @@ class Stream:
         auto_claim: bool = False,
         limits: ProducerLimits | None = None,
     ) -> "Producer":
-        """One that appends many, each exactly once, whatever fails in between (PROTOCOL 5.2.1).
+        """Create an idempotent producer, which appends records exactly once and in order (PROTOCOL 5.2.1).
 
         Args:
-            id: names it for ever in the stream; None: one that nobody else has.
-            epoch: of one that goes on under its ``id`` after a restart, larger than those before, and less than 2**53;
-                it fences them off.
-            auto_claim: go on in the next epoch if another one wrote before.
-            limits: of batches, and of what waits; None: those of a ``ProducerLimits()``.
+            id: The producer ID, which the stream remembers. Defaults to a random ID.
+            epoch: The producer epoch. Each run that reuses an ID needs a higher epoch, which fences earlier runs.
+            auto_claim: Move to the next unused epoch if the first batch finds that ``epoch`` is taken.
+            limits: The batching and buffering settings. Defaults to ``ProducerConfig()``.
+
+        Returns:
+            The producer. Use it as a context manager, so that it is flushed.
+
+        Raises:
+            ValueError: ``epoch`` is not in the range 0 to 2**53 - 1.
         """
         name, is_fresh = (id, False) if id else (uuid4().hex, True)
         limits = limits or ProducerLimits()
         return Producer(self._session, self, name, epoch, is_fresh=is_fresh, auto_claim=auto_claim, limits=limits)
 
     async def known_type(self, timeout_s: float | None = None) -> str:
-        """The content type; asks for it if it is not known. Raises StreamNotFoundError."""
+        """Return the stream's content type, fetching it if the handle does not have it yet.
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The content type, which the handle then caches.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         if self.content_type is None:
             return (await self.head(timeout_s=timeout_s)).content_type
         return self.content_type

@@ -15,7 +15,7 @@ class Claim:
         wake_id: The ID of the wake.
         generation: Greater than that of every earlier claim, so it can fence writes to other systems.
         streams: The streams with unacknowledged data.
-        lease_s: How many seconds after the last ``ack`` another worker may claim the work.
+        lease_s: The number of seconds after the last ``ack`` at which another worker may claim the work.
     """
 
     def __init__(self, session: Session, grant: LeaseGrant) -> None:
@@ -31,15 +31,18 @@ class Claim:
         """Acknowledge processed data, and renew or end the lease.
 
         Args:
-            offsets: By stream path, the offset before which everything is processed. Empty for a heartbeat.
+            offsets: For each stream path, the offset before which all data is processed. Empty for a heartbeat.
             done: End the lease. Unacknowledged data goes to the next worker.
-            timeout_s: How long to retry, in seconds. Defaults to the client's.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
             Whether the lease ended with work still pending.
 
         Raises:
             WorkLostError: The lease had already ended. Nothing was acknowledged.
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect.
         """
         acks = [StreamAck(path, offset) for path, offset in offsets.items()]
         return await self._session.transport.subscriptions.ack(self._lease, acks, self._options(timeout_s), done=done)
@@ -47,8 +50,13 @@ class Claim:
     async def release(self, *, timeout_s: float | None = None) -> None:
         """End the lease without acknowledging anything, so that another worker is woken.
 
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
         Raises:
             WorkLostError: The lease had already ended.
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         await self._session.transport.subscriptions.release(self._lease, self._options(timeout_s))
 

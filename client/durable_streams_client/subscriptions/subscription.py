@@ -19,6 +19,7 @@ class Subscription:
     def __init__(self, session: Session, name: str) -> None:
         self._session = session
         self.id = name
+        """The subscription's name."""
 
     def __repr__(self) -> str:
         return f"Subscription({self.id!r})"
@@ -46,11 +47,14 @@ class Subscription:
                 one. Defaults to ``wakes/NAME``.
             lease_s: How long a lease lasts without a heartbeat, from 1 to 600 seconds.
             description: Free text.
-            timeout_s: How long to retry, in seconds. Defaults to the client's.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
+        Returns:
+            The subscription's configuration and current state.
         Raises:
             SubscriptionExistsError: A subscription with this name has a different configuration.
             BadRequestError: An argument is invalid, or the server's ``webhooks.allow`` does not permit the URL.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         if webhook is None:
             wake_stream = wake_stream or f"wakes/{self.id}"
@@ -68,39 +72,91 @@ class Subscription:
         return info
 
     async def read(self, *, timeout_s: float | None = None) -> SubscriptionInfo:
-        """Return the configuration and current state. Raises SubscriptionNotFoundError."""
+        """Fetch the subscription (PROTOCOL 6.3).
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The configuration, the current state and the linked streams.
+
+        Raises:
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         return await self._session.transport.subscriptions.get(self.id, self._options(timeout_s))
 
     async def delete(self, *, timeout_s: float | None = None) -> None:
-        """Delete the subscription if it exists. Its wake stream is kept."""
+        """Delete the subscription if it exists. Its wake stream is kept.
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         await self._session.transport.subscriptions.delete(self.id, self._options(timeout_s))
 
     async def link(self, *paths: str, timeout_s: float | None = None) -> None:
-        """Link streams explicitly, starting at their tails (PROTOCOL 6.4)."""
+        """Link streams explicitly, starting at their tails (PROTOCOL 6.4).
+
+        Args:
+            paths: The paths of the streams, which need not exist yet.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         await self._session.transport.subscriptions.link(self.id, paths, self._options(timeout_s))
 
     async def unlink(self, *paths: str, timeout_s: float | None = None) -> None:
-        """Remove explicit links. A stream that matches the pattern stays linked."""
+        """Remove explicit links. A stream that matches the pattern stays linked.
+
+        Args:
+            paths: The paths of the streams.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
         await self._session.transport.subscriptions.unlink(self.id, paths, self._options(timeout_s))
 
     async def claim(self, worker: str, *, idempotency_key: str = "", timeout_s: float | None = None) -> Claim:
-        """Acquire the lease on the pending work (PROTOCOL 7.2). Most callers want ``worker`` instead.
+        """Acquire the lease on the pending work (PROTOCOL 7.2). Most callers should use ``Worker`` instead.
 
         Args:
             worker: The worker's display name.
             idempotency_key: A random value. If a call times out after acquiring the lease, another call with the same
                 key receives that lease and not ``ClaimedError``. Only gRPC supports it.
-            timeout_s: How long to retry, in seconds. Defaults to the client's.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The claim. The caller must renew it with ``Claim.ack`` before the lease expires.
 
         Raises:
             NoWorkError: No stream has unacknowledged data.
             ClaimedError: Another worker holds the lease.
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect.
         """
         options = CallOptions(self._session.timeout(timeout_s), idempotency_key=idempotency_key or uuid4().hex)
         return Claim(self._session, await self._session.transport.subscriptions.claim(self.id, worker, options))
 
     def worker(self, name: str = "", *, max_bytes: int = 0, idle_s: float | None = None) -> Worker:
-        """Return a worker for this subscription. See ``Client.worker`` for the arguments."""
+        """Create a worker that processes this subscription's pending data.
+
+        Args:
+            name: The display name of the lease holder. Defaults to a unique name.
+            max_bytes: The maximum size of a work item, unless a single append is larger. 0 selects the server's limit,
+                about 1 MiB. Ignored over HTTP.
+            idle_s: Stop after this many seconds without work. None waits indefinitely.
+
+        Returns:
+            The worker. Enter it as a context manager, then iterate over it.
+        """
         return Worker(
             self._session, wake_stream="", subscription=self.id, name=name, max_bytes=max_bytes, idle_s=idle_s
         )

@@ -1,16 +1,16 @@
-"""Webhooks of subscriptions, for applications that are told of work over HTTP (PROTOCOL 7.1).
+"""Verification of the webhook requests that subscriptions send (PROTOCOL 7.1).
 
 ::
 
-    receiver = WebhookReceiver(client, "agents")  # Or the URL of the keys, where the application has no client.
+    receiver = WebhookReceiver(client, "agents")  # Without a client, pass the JWKS URL.
 
     @app.post("/hooks")
     async def hook(request: Request) -> dict[str, bool]:
-        wake = await receiver.wake(request.headers, await request.body())
+        wake = await receiver.verify(request.headers, await request.body())
         ...
         return {"done": True}
 
-It takes the extra ``[webhooks]``.
+Requires the ``[webhooks]`` extra.
 """
 
 import asyncio
@@ -24,65 +24,72 @@ import httpx
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from durable_streams_client.errors import DurableStreamError
+from durable_streams_client.errors import DurableStreamError, RejectedWebhook
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.transport.http.subscriptions import decode_base64url, decode_grant, decode_jwks
 from durable_streams_client.transport.session import HasSession
 from durable_streams_client.types import CallOptions
 
+__all__ = ["RejectedWebhook", "Wake", "WebhookReceiver"]
+
 WINDOW_S = 300.0
-"""What was signed earlier, or later, is refused: nobody can send again what he once heard."""
+"""The maximum difference between a signature's timestamp and the local clock. It limits replay attacks."""
 LEASE_S = 30.0
-"""That of a subscription, unless it was made with another."""
+"""The default lease duration of a subscription."""
 KEPT_S = 300.0
-"""So long keys are believed without asking (PROTOCOL 6.5)."""
+"""The time for which fetched keys are cached (PROTOCOL 6.5)."""
 _TIME = re.compile("[0-9]{1,12}")
 AGAIN_S = 5.0
-"""So often at most it is asked for a key that is not known: whoever sends rubbish has nobody asked for it."""
+"""The minimum interval between fetches for unknown key IDs, so that forged requests cannot flood the cluster."""
 
 
 def _now_s() -> float:
     return datetime.now(UTC).timestamp()
 
 
-class RejectedWebhook(Exception):  # an answer for who sent it
-    """It was not sent by the cluster, or not just now: answer 401."""
-
-
 class Wake:
-    """What a webhook is told."""
+    """A verified webhook notification that a subscription has pending data."""
 
     def __init__(self, told: Any) -> None:
         self._told = told
         self.subscription: str = told["subscription_id"]
+        """The subscription's name."""
         self.wake_id: str = told["wake_id"]
-        """Names it; when somebody may work for one already, the next one has another name."""
+        """The ID of the wake. Once a worker may have started on a wake, the next notification has a new ID."""
         self.generation: int = told["generation"]
-        """Larger than that of any wake before."""
+        """The wake's generation, which is greater than that of every earlier wake."""
 
     def claim(self, client: HasSession, lease_s: float = LEASE_S) -> Claim:
-        """The work, to say what is done of it: before the webhook is answered, or, if it takes longer, behind that.
+        """Return the wake's lease, which can acknowledge progress before or after the webhook responds.
 
-        ``lease_s``: of the subscription.
+        Args:
+            client: An asyncio client of the cluster.
+            lease_s: The subscription's lease duration, in seconds.
+
+        Returns:
+            The claim. No request is sent.
         """
         return Claim(client.session, decode_grant(self.subscription, self._told, self._told["callback_token"], lease_s))
 
     @property
     def streams(self) -> tuple[str, ...]:
-        """Paths of those with something to do."""
+        """The paths of the streams with unacknowledged data."""
         return tuple(each["path"] for each in self._told["streams"] if each["has_pending"])
 
 
 class WebhookReceiver:
-    """Knows the keys of a cluster."""
+    """A verifier of webhook signatures that fetches and caches the cluster's public keys."""
 
     def __init__(
         self, keys: HasSession | str, subscriptions: str | Sequence[str], *, now_s: Callable[[], float] = _now_s
     ) -> None:
-        """``keys``: a client of the cluster; or the URL in ``SubscriptionInfo.jwks_url``, not what a webhook says.
+        """Configure the receiver. Keys are fetched on first use.
 
-        ``subscriptions``: names of those that are believed; others of the cluster may be somebody else's. ``now_s``:
-        Unix time.
+        Args:
+            keys: An asyncio client of the cluster, or the URL from ``SubscriptionInfo.jwks_url``. Never take the URL
+                from a webhook request.
+            subscriptions: The names of the subscriptions to accept. Others may belong to other users of the cluster.
+            now_s: A function that returns the Unix time in seconds.
         """
         self._names = (subscriptions,) if isinstance(subscriptions, str) else tuple(subscriptions)
         self._source = keys
@@ -92,29 +99,33 @@ class WebhookReceiver:
         self._asking = asyncio.Lock()
 
     async def wake(self, headers: Mapping[str, str], body: bytes) -> Wake:
-        """What the webhook says.
+        """Verify a webhook request's signature, timestamp and subscription.
 
         Args:
-            headers: of the request, which know names in any case, or in lower case.
-            body: as it was sent, byte by byte.
+            headers: The request headers, as a case-insensitive mapping or with lower-case names.
+            body: The raw, unmodified request body.
+
+        Returns:
+            The verified notification.
 
         Raises:
-            RejectedWebhook: it is not of this cluster and these subscriptions, or old.
-            DurableStreamError, httpx.HTTPError: the cluster does not tell its keys. Answer 503: it is sent again.
+            RejectedWebhook: The request is forged, stale or for another subscription. Respond with 401.
+            DurableStreamError, httpx.HTTPError: The keys could not be fetched. Respond with 503, so that the cluster
+                retries.
         """
         signature = headers.get("webhook-signature", "")
         parts = dict(part.partition("=")[::2] for part in signature.split(","))
         moment, name = parts.get("t", ""), parts.get("kid", "")
         if not _TIME.fullmatch(moment) or abs(self._now_s() - int(moment)) > WINDOW_S:
-            raise RejectedWebhook("it has no signature, or one of another time: are the clocks right?")
+            raise RejectedWebhook("the signature timestamp is missing or out of range; check that clocks are in sync")
         key = await self._key(name)
         try:
             key.verify(decode_base64url(parts.get("ed25519", "")), moment.encode() + b"." + body)
             wake = Wake(json.loads(body))
         except (InvalidSignature, ValueError, LookupError, TypeError):
-            raise RejectedWebhook("it was changed on its way, or is of somebody else") from None
+            raise RejectedWebhook("invalid webhook signature or body") from None
         if wake.subscription not in self._names:
-            raise RejectedWebhook(f"it is of the subscription {wake.subscription!r}")
+            raise RejectedWebhook(f"unexpected subscription {wake.subscription!r}")
         return wake
 
     async def _key(self, name: str) -> Ed25519PublicKey:
@@ -129,11 +140,11 @@ class WebhookReceiver:
                             raise
         key = self._keys.get(name)
         if key is None:
-            raise RejectedWebhook("it is signed with a key that this cluster does not have")
+            raise RejectedWebhook("the webhook is signed with an unknown key")
         return key
 
     def _is_due(self, name: str) -> bool:
-        """Whether the keys are to be asked for."""
+        """Return whether the cached keys must be refreshed before verifying with this key ID."""
         for_s = self._now_s() - self._asked_s
         return for_s > (KEPT_S if name in self._keys else AGAIN_S)
 

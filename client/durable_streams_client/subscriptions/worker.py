@@ -123,7 +123,10 @@ class ActiveLease:
             self.lost.set()
             self.stop_heartbeats()
         except DurableStreamError as error:
-            log.warning("lease heartbeat failed: %s", error)
+            log.warning(
+                "lease heartbeat failed",
+                extra={"fields": {"subscription": self.claim.subscription, "error": str(error)}},
+            )
             if _now() - self._renewed_s >= self.claim.lease_s:
                 self.lost.set()  # The lease has expired, even though no server could confirm it.
                 self.stop_heartbeats()
@@ -140,18 +143,27 @@ class Work:
     """A page of unprocessed data from one stream."""
 
     subscription: str
+    """The subscription's name."""
     path: str
+    """The stream's path."""
     page: Page
     generation: int
-    """See ``Claim``."""
+    """The lease's generation. It increases with every claim, so it can fence writes to other systems."""
 
     @property
     def data(self) -> bytes:
-        """See ``Page.data``."""
+        """The page's data. For a JSON stream, this is an array of the messages."""
         return self.page.data
 
     def json(self) -> list[Any]:
-        """See ``Page.json``."""
+        """Decode the page's messages.
+
+        Returns:
+            The messages, in stream order.
+
+        Raises:
+            ValueError: The stream is not a JSON stream.
+        """
         return self.page.json()
 
 
@@ -184,11 +196,10 @@ class Worker:
     def __init__(
         self, session: Session, *, wake_stream: str, subscription: str, name: str, max_bytes: int, idle_s: float | None
     ) -> None:
-        """See ``Client.worker``."""
         self._session = session
         self._wake_stream = wake_stream
         self._subscription = subscription
-        """Empty if the worker serves every subscription of the wake stream."""
+        """The only subscription to serve, or empty to serve every subscription of the wake stream."""
         self.name = name or f"{socket.gethostname()}-{os.getpid()}-{uuid4().hex[:6]}"
         """The name that other workers see as the lease holder."""
         self._max_bytes = max_bytes
@@ -236,10 +247,20 @@ class Worker:
         return None
 
     async def run(self, do: Do, *, at_a_time: int = 10) -> None:
-        """Call ``do`` with each item, in order within a stream, and for up to ``at_a_time`` streams concurrently.
+        """Call a handler for each work item, in order within each stream and concurrently across streams.
 
-        Returns after ``idle_s`` without work. An exception from ``do`` stops the worker and propagates. If the lease
-        is lost, calls in flight are cancelled.
+        Returns after ``idle_s`` seconds without work. An exception from the handler stops the worker and propagates. If
+        the lease is lost, handler calls in flight are cancelled.
+
+        Args:
+            do: An async function that processes one item. The item counts as processed when it returns.
+            at_a_time: The maximum number of streams to process concurrently.
+
+        Raises:
+            SubscriptionNotFoundError: The worker's only subscription does not exist.
+            StreamClosedError: The wake stream is closed.
+            ValueError: The subscription uses a webhook.
+            RuntimeError: The worker was not entered with ``async with``.
         """
         try:
             while True:
@@ -299,13 +320,13 @@ class Worker:
         except (WorkLostError, SubscriptionNotFoundError) as error:
             if self._lease is None:
                 raise
-            log.warning("worker %s lost its lease: %s", self.name, error)
+            log.warning("worker lost its lease", extra={"fields": {"worker": self.name, "error": str(error)}})
             self._drop_lease()
         except DurableStreamError as error:
             if not (error.retryable or error.maybe_applied):
                 raise
             wait_s = self._backoff.wait_s(getattr(error, "retry_after_s", 0.0))
-            log.warning("worker %s is waiting for the cluster: %s", self.name, error)
+            log.warning("worker request failed; retrying", extra={"fields": {"worker": self.name, "error": str(error)}})
             await asyncio.sleep(wait_s)
         else:
             self._backoff.reset()
@@ -353,7 +374,7 @@ class Worker:
         self._candidates.setdefault(name, uuid4().hex)
 
     async def _follow_wake_stream(self) -> Follower:
-        """Poll for existing work, and return a follower of all wake events since before the poll."""
+        """Poll for existing work, and return a consumer of all wake events since before the poll."""
         if not self._wake_stream:
             options = CallOptions(self._session.timeout())
             info = await self._session.transport.subscriptions.get(self._subscription, options)
@@ -399,7 +420,11 @@ class Worker:
     # -------------------------------------------------------------------------------------------------------- shutdown
 
     async def aclose(self) -> None:
-        """Acknowledge the processed work and release the rest."""
+        """Acknowledge the processed work and release the rest.
+
+        Raises:
+            DurableStreamError: The acknowledgement failed. The work is redelivered when the lease expires.
+        """
         lease, self._entered = self._lease, False
         self._drop_lease()
         if self._next_event is not None:
@@ -425,7 +450,10 @@ class Worker:
         except DurableStreamError as failure:
             if error is None:
                 raise
-            log.warning("worker %s failed to release its lease, which will expire: %s", self.name, failure)
+            log.warning(
+                "failed to release lease; it will expire",
+                extra={"fields": {"worker": self.name, "error": str(failure)}},
+            )
 
 
 def _now() -> float:

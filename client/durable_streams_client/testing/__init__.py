@@ -1,11 +1,11 @@
-"""A node for tests: a real one, in a process of its own, on ports that were free, and gone when the test is over.
+"""A real node for tests, which runs in a subprocess on free ports and stops when the test ends.
 
 ::
 
     with running_node() as node:
         client = Client(node.target)
 
-It needs the ``[cluster]`` extra. Under pytest there are fixtures for it: see ``pytest_plugin``.
+Requires the ``[cluster]`` extra. ``pytest_plugin`` provides pytest fixtures.
 """
 
 import asyncio
@@ -20,32 +20,32 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from types import TracebackType
 
+from durable_streams_client.errors import NodeNotReadyError
+
+__all__ = ["NodeNotReadyError", "NodeProcess", "RunningNode", "running_node"]
+
 LISTENERS = ("http", "grpc", "peer", "ops")
 LOG_BYTES = 8192
 LOG_LINES = 20
-"""Of what a node said that did not become ready, the last so many are told."""
-
-
-class NodeNotReadyError(RuntimeError):
-    """The node ended, or was given up, before it was ready; the message has the last lines of its standard error."""
+"""The number of final log lines to quote when a node fails to start."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunningNode:
-    """Where a node is."""
+    """The addresses and process ID of a running test node."""
 
     target: str
-    """``HOST:PORT`` of its listener for gRPC: what ``Client`` takes."""
+    """The gRPC address, ``HOST:PORT``. Pass it to ``Client``."""
     url: str
-    """Of its listener for HTTP, ``http://HOST:PORT``: ``Client`` takes it, too; streams are under ``/v1/stream/``."""
+    """The HTTP URL, ``http://HOST:PORT``, which ``Client`` also accepts. Streams are under ``/v1/stream/``."""
     ops_url: str
-    """``http://HOST:PORT`` of ``/livez``, ``/readyz`` and ``/metrics``."""
+    """The base URL of ``/livez``, ``/readyz`` and ``/metrics``."""
     pid: int
-    """Of its process."""
+    """The node's process ID."""
 
 
 class NodeProcess:
-    """What :func:`running_node` returns: a context manager, for ``with`` and for ``async with``, to be entered once."""
+    """The single-use context manager that :func:`running_node` returns. Supports ``with`` and ``async with``."""
 
     def __init__(self, arguments: Sequence[str], ready_timeout_s: float, stop_timeout_s: float) -> None:
         self._arguments = arguments
@@ -69,7 +69,7 @@ class NodeProcess:
     async def __aenter__(self) -> RunningNode:
         self._begin()
         waiting = asyncio.ensure_future(asyncio.to_thread(self._until_ready))
-        # If this wait is cancelled, the thread's goes on until the node is killed below; nobody asks what came of it.
+        # After a cancellation, the thread keeps waiting until the node is killed below. Discard its result.
         waiting.add_done_callback(lambda done: done.cancelled() or done.exception())
         try:
             return await asyncio.shield(waiting)
@@ -83,19 +83,19 @@ class NodeProcess:
         await asyncio.to_thread(self._end, self._stop_timeout_s)
 
     def _begin(self) -> None:
-        # No module of the current directory: the tests' own folders are no place to find ours.
+        # -P keeps the current directory off sys.path, so that the user's files cannot shadow our modules.
         command = [sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", "serve", *self._arguments]
-        # What is set for the programs under test is not meant for this node.
+        # These variables are meant for the programs under test, not for this node.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("DURABLE_STREAMS_")}
-        self._log = tempfile.TemporaryFile()  # noqa: SIM115  # for the life of the process
+        self._log = tempfile.TemporaryFile()  # noqa: SIM115  # Closed when the node stops.
         self._child = subprocess.Popen(  # noqa: S603
             command,
-            # A pipe, whose end tells the node that this process ended, however it did.
+            # The node exits on EOF, so it stops even if this process is killed.
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=self._log,
             env=environment,
-            # Ctrl-C is for the tests, which end the node when they have ended.
+            # Keep Ctrl-C from reaching the node. The tests stop it during their own cleanup.
             start_new_session=True,
         )
 
@@ -111,14 +111,14 @@ class NodeProcess:
             timer.join()
         if not line or self._late:
             code = self._child.wait()
-            what = f"was not ready within {self._ready_timeout_s:g} s" if self._late else f"ended with code {code}"
-            raise NodeNotReadyError(f"the node {what}; its last lines:\n{self._last_lines()}")
+            what = f"was not ready within {self._ready_timeout_s:g} s" if self._late else f"exited with code {code}"
+            raise NodeNotReadyError(f"the node {what}; last log lines:\n{self._last_lines()}")
         at = dict(re.findall(r" (http|grpc|ops)=(\S+)", line.decode()))
         return RunningNode(at["grpc"], f"http://{at['http']}", f"http://{at['ops']}", self._child.pid)
 
     def _give_up(self) -> None:
         self._late = True
-        self._child.kill()  # Then its output ends, which is waited for.
+        self._child.kill()  # This closes its stdout, which unblocks the reader.
 
     def _end(self, patience_s: float) -> None:
         child = self._child
@@ -147,20 +147,23 @@ def running_node(
     ready_timeout_s: float = 60.0,
     stop_timeout_s: float = 30.0,
 ) -> NodeProcess:
-    """A node for the length of a ``with`` or ``async with`` block, which gets a :class:`RunningNode`.
+    """Run a node for the duration of a ``with`` or ``async with`` block.
 
-    It listens on free ports of 127.0.0.1, gets no setting from ``DURABLE_STREAMS_*`` variables, and ends with this
-    process, however that ends. Leaving the block asks it to drain (SIGTERM), and kills it if that takes too long.
+    The node listens on free ports of 127.0.0.1, ignores ``DURABLE_STREAMS_*`` variables, and exits if this process
+    dies. Leaving the block sends SIGTERM, followed by SIGKILL after ``stop_timeout_s``.
 
     Args:
-        data_dir: Where it stores streams, and finds those of a run before; None: in memory.
-        arguments: More of ``durable-streams serve``, for example ``["--long-poll-timeout", "1s"]``.
-        ready_timeout_s: Seconds it has to become ready.
-        stop_timeout_s: Seconds it has to end.
+        data_dir: The data directory, which may hold data from an earlier run. If None, data is kept in memory.
+        arguments: Extra arguments for ``durable-streams serve``, such as ``["--long-poll-timeout", "1s"]``.
+        ready_timeout_s: How long to wait for the node to become ready, in seconds.
+        stop_timeout_s: How long to wait for a graceful shutdown, in seconds.
+
+    Returns:
+        A context manager that yields a :class:`RunningNode`.
 
     Raises:
-        NodeNotReadyError: when the block is entered: it did not start. Without the ``[cluster]`` extra the message says
-            what to install.
+        NodeNotReadyError: On entering the block, if the node fails to start. If the ``[cluster]`` extra is missing, the
+            message includes the install command.
     """
     place = ["--in-memory"] if data_dir is None else ["--data-dir", os.fspath(data_dir)]
     addresses = [word for name in LISTENERS for word in (f"--{name}", "127.0.0.1:0")]

@@ -1,6 +1,6 @@
-"""Fixtures for tests of programs that use streams; pytest finds them where this distribution is installed.
+"""Pytest fixtures for programs that use streams. Pytest discovers them when this package is installed.
 
-Nothing is started, and nothing but this module is imported for it, before a test asks for a fixture.
+No node starts, and the server is not imported, until a test requests a fixture.
 """
 
 import re
@@ -14,13 +14,13 @@ from durable_streams_client.testing import RunningNode, running_node
 
 @pytest.fixture(scope="session")
 def durable_streams_node() -> Iterator[RunningNode]:
-    """A node in memory, the same for all tests of the run: ``target``, ``url``, ``ops_url``."""
+    """Run one in-memory node for the whole session. It has ``target``, ``url`` and ``ops_url`` attributes."""
     with running_node() as node:
         yield node
 
 
 @pytest.fixture
 def durable_streams_prefix(request: pytest.FixtureRequest) -> str:
-    """The beginning of a path that no other test has, without a slash at its end; it tells which test it is."""
+    """Return a unique path prefix that contains the test's name and has no trailing slash."""
     name = re.sub(r"[^A-Za-z0-9_]+", "-", request.node.name)[:64]
     return f"{name}-{uuid4().hex}"
