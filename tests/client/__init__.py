@@ -1,1 +1,1 @@
-"""Tests of the client and its commands."""
+"""Tests of the SDK and the command line."""

@@ -1,4 +1,4 @@
-"""Nodes that answer operators as a test says."""
+"""Fake nodes that serve the Admin service with scripted responses."""
 
 import contextlib
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ GIB = 2**30
 
 
 def status(*, current: bool = True) -> StatusResponse:
-    """Of three members: a leader, one that does not answer, and a learner that is on its way."""
+    """Return the status of a cluster with a leader, an unreachable voter and a learner that is catching up."""
     leads = NodeStatusResponse(
         node="n1",
         version="0.1.0",
@@ -63,7 +63,7 @@ def status(*, current: bool = True) -> StatusResponse:
 
 
 class Node(AdminServicer):
-    """Gives the answers in ``replies``, one after the other and the last for good; an exception is a gRPC status."""
+    """A fake node that returns ``replies`` in order and repeats the last. A status code aborts the call."""
 
     def __init__(self, *replies: MemberChangeResponse | grpc.StatusCode, said: StatusResponse | None = None) -> None:
         self.replies = list(replies)
@@ -72,7 +72,7 @@ class Node(AdminServicer):
         self.looked: list[StatusRequest] = []
         self.target = ""
         self.owners: list[OwnerUsage] = []
-        """By name."""
+        """The usage of each owner, sorted by name."""
 
     def Status(self, request: StatusRequest, context: Any) -> StatusResponse:  # noqa: N802
         self.looked.append(request)
@@ -92,14 +92,14 @@ class Node(AdminServicer):
         self.asked.append(request)
         reply = self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]
         if isinstance(reply, grpc.StatusCode):
-            context.abort(reply, "as the test says")
+            context.abort(reply, "injected failure")
         assert isinstance(reply, MemberChangeResponse)
         return reply
 
 
 @contextlib.contextmanager
 def listening(*nodes: Node) -> Iterator[str]:
-    """Serve them, and give the value of ``--target`` that names them in this order."""
+    """Serve the nodes, and yield a ``--target`` value that lists them in order."""
     servers = []
     for node in nodes:
         server = grpc.server(ThreadPoolExecutor(2))

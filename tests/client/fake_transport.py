@@ -1,4 +1,4 @@
-"""A cluster that does what a test says."""
+"""A scripted in-memory transport."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -11,16 +11,16 @@ from durable_streams_client.types import AppendRequest, AppendResult, HeadResult
 
 
 class FakeTransport:
-    """Keeps what it is asked; a test answers."""
+    """A transport that records requests and lets the test supply the responses."""
 
     def __init__(self) -> None:
         self.appends: list[tuple[AppendRequest, asyncio.Future[AppendResult]]] = []
         self.timeouts: list[float] = []
         self.followed: list[str] = []
         self.pages: list[list[Page | DurableStreamError | float]] = []
-        """What each call of follow has, one after the other; the last one then waits for ever.
+        """One script per ``follow`` call. After the last script, the call blocks forever.
 
-        A number: it is quiet for so many seconds.
+        A float in a script is a pause in seconds.
         """
         self.content_type = "text/plain"
         self.closed = False
@@ -50,13 +50,13 @@ class FakeTransport:
     async def aclose(self) -> None:
         self.closed = True
 
-    # ------------------------------------------------------------------------------------------------- of the producer
+    # ------------------------------------------------------------------------------------------------ producer helpers
 
     def seqs(self) -> list[int]:
         return [request.producer.seq for request, _ in self.appends if request.producer is not None]
 
     def answer(self, number: int, what: AppendResult | Exception | str) -> None:
-        """To the ``number``-th append since the beginning; a text is where it ends."""
+        """Complete the append at index ``number``. A string stands for a success with that next offset."""
         future = self.appends[number][1]
         if isinstance(what, Exception):
             future.set_exception(what)
@@ -71,6 +71,6 @@ def client_of(fake: Any) -> Client:
 
 
 async def settle() -> None:
-    """Let everything happen that needs no time to pass."""
+    """Run all callbacks that are ready, without advancing time."""
     for _ in range(20):
         await asyncio.sleep(0)

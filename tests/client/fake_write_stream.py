@@ -1,4 +1,4 @@
-"""Nodes that take what a writer sends, and answer as a test says."""
+"""Fake nodes that record a writer's requests and send scripted responses."""
 
 import asyncio
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from tests.support.virtual_time_node import simulate
 
 
 class Call:
-    """One call of Write at a node."""
+    """One ``Write`` stream to a fake node."""
 
     def __init__(self, node: str) -> None:
         self.node = node
@@ -48,7 +48,7 @@ class Call:
         return [each.append.body for each in self.got]
 
     def answer(self, body: bytes, **result: Any) -> None:
-        """To the newest request with this body."""
+        """Respond to the latest request with this body."""
         number = next(each.request_id for each in reversed(self.got) if each.append.body == body)
         self._replies.put_nowait(pb.WriteResponseBatch(responses=[pb.WriteResponse(request_id=number, **result)]))
 
@@ -69,7 +69,7 @@ class Call:
 
 
 class Nodes:
-    """Those of a cluster; all calls are connected at once, unless a test says otherwise."""
+    """A writer and its fake nodes. Streams connect immediately unless ``connects`` is False."""
 
     def __init__(self, *names: str) -> None:
         self.calls: list[Call] = []
@@ -97,7 +97,7 @@ class Nodes:
         return self.writer.send(AppendRequest("s", body, "text/plain", producer=batch), timeout_s)
 
     async def next_call(self) -> Call:
-        """The one after the last that was made, whenever that is."""
+        """Wait for the writer to open its next stream, and return it."""
         self._made = asyncio.get_running_loop().create_future()
         async with asyncio.timeout(20):
             await self._made

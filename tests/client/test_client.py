@@ -1,4 +1,4 @@
-"""The same over gRPC and HTTP, against a node: what the SDK does, and how it fails."""
+"""SDK operations and errors against a real node, over gRPC and HTTP."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -73,7 +73,7 @@ def test_messages_are_what_was_appended(target: str) -> None:
         stream = client.stream(path)
         await stream.create(content_type="application/json", expires_at_ms=4_000_000_000_123)
         assert (await stream.head()).expires_at_ms == 4_000_000_000_123
-        other = client.stream(path)  # It asks what type the stream is of.
+        other = client.stream(path)  # This handle must fetch the content type.
         await other.append({"say": "h\u00e9"})
         await other.append([1, [2]])
         await other.append(b'[3, "raw"]')
@@ -138,7 +138,7 @@ def test_a_producer_writes_each_record_once_and_in_order(target: str) -> None:
         again = stream.producer(producer.id, limits=one)
         for number in range(4):
             await again.append(str(number))
-        with pytest.raises(e.ProducerFencedError, match="wrote in epoch 0 before"):
+        with pytest.raises(e.ProducerFencedError, match="has already used epoch 0"):
             await again.flush()
         async with stream.producer(producer.id, auto_claim=True, limits=one) as claims:
             for number in range(4):
@@ -170,7 +170,7 @@ def test_a_producer_closes_the_stream_unless_another_took_over(target: str) -> N
 
 
 def test_a_producer_with_a_name_may_only_close_the_stream(target: str) -> None:
-    """After a restart, say. Over HTTP it was told that it had not: the answer is like that to a duplicate."""
+    """Regression: over HTTP, a close without records (as after a restart) was mistaken for a duplicate."""
 
     async def script(client: Client, path: str) -> None:
         stream = await text_stream(client, path, "x")
@@ -317,7 +317,7 @@ def test_a_client_is_of_one_event_loop(target: str) -> None:
 
     with asyncio.Runner() as runner:
         runner.run(use())
-        with pytest.raises(e.ClientClosedError, match=r"another event loop; make one in each .* lifespan hook"):
+        with pytest.raises(e.ClientClosedError, match=r"another event loop; create one client per .* lifespan hook"):
             asyncio.run(use())
         runner.run(client.aclose())
         with pytest.raises(e.ClientClosedError, match="was closed"):
@@ -326,10 +326,10 @@ def test_a_client_is_of_one_event_loop(target: str) -> None:
 
 def test_a_target_is_an_address_or_a_url() -> None:
     for wrong in ("", " , ", []):
-        with pytest.raises(ValueError, match="names no node"):
+        with pytest.raises(ValueError, match="the target is empty"):
             Client(wrong)
     for token in ("abc\n", "", "\u00e9"):
-        with pytest.raises(ValueError, match="the token has characters that none has"):
+        with pytest.raises(ValueError, match="invalid token"):
             Client("a:1", token=token)
-    with pytest.raises(ValueError, match="a URL is the only target"):
+    with pytest.raises(ValueError, match="a URL cannot be combined with other targets"):
         Client(["http://a", "http://b"])

@@ -1,4 +1,4 @@
-"""The façade for programs without an event loop."""
+"""The blocking API."""
 
 import asyncio
 import subprocess
@@ -37,7 +37,7 @@ def test_the_same_without_an_event_loop(server: Server) -> None:
         assert (follower.closed, follower.up_to_date, follower.lag_bytes) == (True, True, 0)
         with fork.follow(max_bytes=1) as pages:
             assert next(iter(pages)).json() == [{"n": 0}]
-        assert next(iter(pages)).json() == [{"n": 1}], "one that was closed goes on when it is asked again"
+        assert next(iter(pages)).json() == [{"n": 1}], "a closed consumer must resume when iterated again"
         with pytest.raises(e.StreamClosedError):
             stream.append({})
         fork.delete()
@@ -49,7 +49,7 @@ def test_the_same_without_an_event_loop(server: Server) -> None:
 
 
 def test_an_interrupt_loses_no_page(server: Server) -> None:
-    """The page had come in the other thread, and the offset had moved behind it: nobody ever got it."""
+    """Regression: the background thread had fetched the page and advanced the offset, so the page was skipped."""
     path = uuid4().hex
     with Client(f"{LOOPBACK}:{server.ports['grpc']}") as client:
         stream = client.stream(path, content_type="text/plain")
@@ -71,11 +71,11 @@ def test_an_interrupt_loses_no_page(server: Server) -> None:
         with pytest.raises(KeyboardInterrupt):
             next(iter(follower))
         interrupts = False
-        assert follower.offset == stream_offset, "a program that keeps it goes on here"
+        assert follower.offset == stream_offset, "the offset must not advance past an undelivered page"
         page = next(iter(follower))
         assert page.data == b"first"
         assert follower.offset == page.next_offset
-        follower._coming = follower._loop.submit(_next(aiter(follower._inner)))  # An interrupt left it.
+        follower._coming = follower._loop.submit(_next(aiter(follower._inner)))  # As left by an interrupt.
         follower.close()
         stream.append(b"second")
         assert next(iter(follower)).data == b"second"
@@ -142,11 +142,11 @@ def test_a_callback_that_would_wait_for_itself_is_told(server: Server) -> None:
 
         with stream.producer() as producer:
             producer.append("x").add_done_callback(called)
-        assert "must not wait" in str(told[0])
+        assert "must not call blocking methods" in str(told[0])
 
 
 def test_another_process_is_told_to_make_its_own(server: Server) -> None:
-    # Over HTTP: gRPC itself may end a process that is forked while its threads run.
+    # Use HTTP, because gRPC may abort a process that is forked while its threads run.
     program = (
         "import os\n"
         "from durable_streams_client.sync import Client\n"
@@ -162,4 +162,4 @@ def test_another_process_is_told_to_make_its_own(server: Server) -> None:
         "os.wait()\n"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
-    assert "made in another process; make one in each process" in done.stdout
+    assert "created in another process; create one client per process" in done.stdout

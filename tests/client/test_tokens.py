@@ -1,4 +1,4 @@
-"""Tokens that a backend makes, and what a cluster makes of them."""
+"""Token minting, checked with the server's verifier."""
 
 import time
 from pathlib import Path
@@ -33,16 +33,16 @@ def test_what_it_allows_and_for_how_long() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "why"),
+    ("arguments", "message"),
     [
-        ({"key": "short", "read": "a"}, "32 characters or more"),
-        ({}, "has to allow something"),
-        ({"read": "a", "ttl_s": 0}, "is of no use"),
+        ({"key": "short", "read": "a"}, "at least 32 characters"),
+        ({}, "requires at least one scope"),
+        ({"read": "a", "ttl_s": 0}, "lifetime must be positive"),
         ({"allow": ["read:a b"]}, "write %20"),
     ],
 )
-def test_what_is_no_use_is_refused(arguments: dict[str, Any], why: str) -> None:
-    with pytest.raises(ValueError, match=why):
+def test_what_is_no_use_is_refused(arguments: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         tokens.mint(**{"key": KEY, **arguments})
 
 
@@ -56,8 +56,8 @@ def test_from_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str
     monkeypatch.setenv("DURABLE_STREAMS_AUTH_FILE", str(tmp_path / "other.toml"))
     for words, why in (
         (["--read", "a"], "other.toml: No such file or directory: name the cluster's auth-file with --auth-file"),
-        (["--auth-file", str(file)], "a token has to allow something"),
         (["--auth-file", str(file), "--read", "a", "--ttl", "soon"], "is not a valid duration"),
+        (["--auth-file", str(file)], "a token requires at least one scope"),
     ):
         assert main.main(["token", "mint", *words]) == 2
         assert why in capsys.readouterr().err

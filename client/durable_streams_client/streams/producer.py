@@ -5,7 +5,7 @@
 
 import asyncio
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
@@ -52,9 +52,9 @@ class ProducerLimits:
 
     def __post_init__(self) -> None:
         """Raise ValueError if a setting is out of range."""
-        for name in ("batch_bytes", "batch_records", "in_flight", "buffered_bytes", "delivery_timeout_s"):
-            if getattr(self, name) <= 0:
-                raise ValueError(f"{name} must be positive, got {getattr(self, name)}")
+        for name, value in asdict(self).items():
+            if name != "linger_s" and value <= 0:
+                raise ValueError(f"{name} must be positive, got {value}")
         if self.linger_s < 0:
             raise ValueError(f"linger_s must not be negative, got {self.linger_s}")
 

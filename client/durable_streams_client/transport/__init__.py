@@ -1,4 +1,4 @@
-"""How the SDK reaches a cluster.
+"""The transports that connect the SDK to a cluster.
 
 - ``base``: the ``Transport`` interface, which ``grpc`` and ``http`` implement.
 - ``session``: the transport and default timeout that a client shares with its handles.

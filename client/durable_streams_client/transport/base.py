@@ -30,7 +30,7 @@ class SubscriptionTransport(Protocol):
     """Subscription operations (PROTOCOL 6, 7). ``Subscription`` and ``Claim`` document their errors."""
 
     async def create(self, name: str, spec: SubscriptionSpec, options: CallOptions) -> tuple[SubscriptionInfo, bool]:
-        """Create a subscription or confirm it. Return it, and whether it is new."""
+        """Create a subscription or confirm that it exists. Return it, and whether it is new."""
         ...
 
     async def get(self, name: str, options: CallOptions) -> SubscriptionInfo:
@@ -71,10 +71,10 @@ class SubscriptionTransport(Protocol):
 
 
 class Transport(Protocol):
-    """One cluster.
+    """Stream and subscription operations on one cluster.
 
-    What certainly did not happen is tried again, at another node perhaps, and so is what may be done twice without
-    harm; both for as long as ``timeout_s`` (seconds). Each call raises DurableStreamError.
+    A transport retries idempotent requests, and requests that certainly had no effect, for up to ``timeout_s`` seconds,
+    possibly on other nodes. Every operation may raise ``DurableStreamError``.
     """
 
     @property
@@ -83,36 +83,36 @@ class Transport(Protocol):
         ...
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
-        """Append, close, or both, without waiting. Appends leave in the order of these calls."""
+        """Start an append, a close, or both, without waiting. Appends are sent in call order."""
         ...
 
     def create(self, request: CreateRequest, timeout_s: float) -> Awaitable[CreateResult]:
-        """Create a stream or confirm it."""
+        """Create a stream or confirm that it exists."""
         ...
 
     def delete(self, path: str, timeout_s: float) -> Awaitable[bool]:
-        """Delete a stream; whether its data stays for forks."""
+        """Delete a stream. Return whether its data is retained for forks."""
         ...
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:
-        """What is known of a stream."""
+        """Return a stream's metadata."""
         ...
 
     async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> list[ListedStream]:
-        """At most ``limit`` streams whose path begins with ``prefix``, beginning behind ``after``."""
+        """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         ...
 
     async def read(self, path: str, offset: Offset, max_bytes: int, timeout_s: float) -> Page:
-        """A page; ``max_bytes`` 0: as large as the server likes."""
+        """Read one page. If ``max_bytes`` is 0, the server chooses its size."""
         ...
 
     def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
-        """Pages as they come, until the stream is closed.
+        """Yield pages as data arrives, until the stream is closed.
 
-        One attempt at one node: UnavailableError says that it broke, and to go on from the last page's ``next_offset``.
+        This is a single attempt on one node. After ``UnavailableError``, resume from the last page's ``next_offset``.
         """
         ...
 
     async def aclose(self) -> None:
-        """Let go of everything. What is under way ends with ClientClosedError, or with OutcomeUnknownError."""
+        """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""
         ...

@@ -8,8 +8,8 @@ from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.transport.base import Transport
 
 ONE_CLIENT_PER_LOOP = (
-    "make one in each process and event loop that uses it: with gunicorn --preload, in a lifespan hook or post_fork; "
-    "with multiprocessing, in the child"
+    "create one client per process and event loop: in a lifespan hook or post_fork with gunicorn --preload, "
+    "or in the child with multiprocessing"
 )
 
 
@@ -33,7 +33,7 @@ class Session:
         if self._closed:
             raise ClientClosedError("this client was closed")
         if self._pid != os.getpid():
-            raise ClientClosedError(f"this client was made in another process; {ONE_CLIENT_PER_LOOP}")
+            raise ClientClosedError(f"this client was created in another process; {ONE_CLIENT_PER_LOOP}")
         loop = asyncio.get_running_loop()
         if self._loop is None:
             self._loop = loop

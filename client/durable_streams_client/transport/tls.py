@@ -1,4 +1,4 @@
-"""How a client makes sure whom it speaks to, and shows who it is."""
+"""Client TLS settings."""
 
 import ssl
 from dataclasses import dataclass
@@ -11,32 +11,54 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """PEM files. ``Tls()`` believes what this machine does, and shows nothing."""
+    """Paths of the PEM files for TLS. ``Tls()`` trusts the system's CAs and presents no client certificate."""
 
     ca: str | None = None
-    """Who vouches for the servers; None: those whom this machine trusts."""
+    """The CA bundle that verifies servers, or None for the system's CAs."""
     certificate: str | None = None
-    """Of this client, for servers that ask for one; with ``key``."""
+    """The client certificate, for mutual TLS. Requires ``key``."""
     key: str | None = None
+    """The private key of the client certificate."""
 
     def __post_init__(self) -> None:
         if (self.certificate is None) is not (self.key is None):
-            raise ValueError("certificate and key belong together")
+            raise ValueError("certificate and key must be set together")
 
     def read(self) -> tuple[bytes | None, bytes | None, bytes | None]:
-        """What ``ca``, ``key`` and ``certificate`` hold now. Raises OSError: a file cannot be read."""
+        """Read the PEM files.
+
+        Returns:
+            The contents of the CA bundle, the key and the certificate. Each is None if there is no such file to read.
+
+        Raises:
+            OSError: A file cannot be read.
+        """
         ca = self.ca or ssl.get_default_verify_paths().cafile
         found = [None if path is None else Path(path).read_bytes() for path in (ca, self.key, self.certificate)]
         return found[0], found[1], found[2]
 
     def for_grpc(self) -> "grpc.ChannelCredentials":
-        """Raises OSError: a file cannot be read."""
-        import grpc  # who speaks HTTP needs none of it
+        """Load the files as gRPC credentials.
+
+        Returns:
+            The credentials for a secure channel.
+
+        Raises:
+            OSError: A file cannot be read.
+        """
+        import grpc  # HTTP clients do not need it, and it is slow to import.
 
         return grpc.ssl_channel_credentials(*self.read())
 
     def for_http(self) -> ssl.SSLContext:
-        """Raises OSError: a file cannot be read, or is none of its kind."""
+        """Load the files as an SSL context.
+
+        Returns:
+            A context that verifies the server's certificate and host name.
+
+        Raises:
+            OSError: A file is unreadable or invalid, or the key does not match the certificate.
+        """
         context = ssl.create_default_context(cafile=self.ca)
         if self.certificate is not None:
             context.load_cert_chain(self.certificate, self.key)

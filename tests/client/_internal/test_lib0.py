@@ -1,4 +1,4 @@
-"""Updates behind their lengths, as lib0 writes them."""
+"""Length-prefixed framing of Yjs updates."""
 
 import pytest
 
@@ -12,15 +12,15 @@ def test_what_was_framed_is_split(size: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "written"),
+    ("value", "encoded"),
     [(0, b"\0"), (127, b"\x7f"), (128, b"\x80\x01"), (300, b"\xac\x02"), (1 << 21, b"\x80\x80\x80\x01")],
 )
-def test_numbers_are_those_of_lib0(value: int, written: bytes) -> None:
-    assert frames.number(value) == written
-    assert frames.read_number(b"-" + written + b"-", 1) == (value, 1 + len(written))
+def test_numbers_are_those_of_lib0(value: int, encoded: bytes) -> None:
+    assert frames.number(value) == encoded
+    assert frames.read_number(b"-" + encoded + b"-", 1) == (value, 1 + len(encoded))
 
 
 @pytest.mark.parametrize("body", [b"\0", b"\1", b"\3ab", b"\0\x80", b"\x80" * 9, b"\x80" * 7 + b"\1"])
 def test_what_ends_in_the_middle_is_refused(body: bytes) -> None:
-    with pytest.raises(ValueError, match="begins at byte"):
+    with pytest.raises(ValueError, match=r"invalid .* at byte"):
         frames.split(body)

@@ -1,4 +1,4 @@
-"""Routes, back-off and errors."""
+"""Node selection, backoff, error decoding and body encoding."""
 
 import inspect
 
@@ -20,7 +20,7 @@ def test_one_node_is_asked_until_it_fails_and_comes_last_then() -> None:
     assert routes.choose(0.1) == "c"
     routes.failed("c", 0.1)
     routes.failed("a", 0.2)
-    assert routes.choose(0.3) == "b", "all failed: the one that did so longest ago"
+    assert routes.choose(0.3) == "b", "when all nodes have failed, the oldest failure is retried first"
     routes.failed("b", 0.3)
     routes.worked("a")
     assert routes.choose(0.4) == "a"
@@ -80,5 +80,5 @@ def test_what_is_appended() -> None:
     assert encode([1, 2], "application/json") == b"[[1,2]]"
     assert encode("\u00e9", "Application/JSON; x=1") == '["\u00e9"]'.encode()
     assert encode("\u00e9", "text/plain") == "\u00e9".encode()
-    with pytest.raises(TypeError, match="a stream of text/plain holds bytes or str, not dict"):
+    with pytest.raises(TypeError, match="a text/plain stream accepts bytes or str, not dict"):
         encode({}, "text/plain")

@@ -1,4 +1,4 @@
-"""A reader that goes on where it was."""
+"""Consumer resumption, cancellation and offset stores."""
 
 import asyncio
 from pathlib import Path
@@ -40,7 +40,7 @@ def test_it_goes_on_behind_the_last_page_whatever_breaks() -> None:
         assert [each.data async for each in follower] == [b"1", b"2"]
         assert fake.followed == ["-1", "1", "1", "1", "2"]
         assert (follower.offset, follower.closed) == ("2", True)
-        assert [each async for each in follower] == [], "it ended"
+        assert [each async for each in follower] == [], "a finished consumer must stay finished"
 
     simulate(main)
 
@@ -75,7 +75,7 @@ def test_another_stream_at_the_same_path_is_not_the_one_that_is_read() -> None:
         fake.pages = [[page(b"1", "-1", "1"), BROKEN], [page(b"2", "1", "2", stream="2")]]
         follower = following(fake)
         await anext(follower)
-        with pytest.raises(e.StreamNotFoundError, match="another one has its place"):
+        with pytest.raises(e.StreamNotFoundError, match="was deleted and recreated"):
             await anext(follower)
 
     simulate(main)
@@ -85,7 +85,7 @@ def test_its_patience_may_end() -> None:
     async def main() -> None:
         fake = FakeTransport()
         fake.pages = [[page(b"1", "-1", "1"), BROKEN], *([BROKEN] for _ in range(100))]
-        follower = following(fake, patience_s=10)
+        follower = client_of(fake).stream("s").follow(patience_s=10)
         begun = asyncio.get_running_loop().time()
         await anext(follower)
         with pytest.raises(e.UnavailableError, match="gone; waited for 10 s"):
@@ -99,14 +99,14 @@ def test_its_patience_begins_with_the_first_fault_and_not_when_something_came_la
     async def main() -> None:
         fake = FakeTransport()
         fake.pages = [[page(b"1", "-1", "1"), 3600.0, BROKEN], [BROKEN], [page(b"2", "1", "2")]]
-        follower = following(fake, patience_s=10)
+        follower = client_of(fake).stream("s").follow(patience_s=10)
         assert [(await anext(follower)).data for _ in range(2)] == [b"1", b"2"]
 
     simulate(main)
 
 
 def test_whoever_leaves_ends_another_task_that_iterates() -> None:
-    """That raised RuntimeError, and the other task went on for ever."""
+    """Regression: this raised RuntimeError, and the other task ran forever."""
 
     async def main() -> None:
         fake = FakeTransport()
@@ -124,7 +124,7 @@ def test_whoever_leaves_ends_another_task_that_iterates() -> None:
         assert seen == [b"1"]
         task = asyncio.create_task(consume(pages))
         await asyncio.sleep(1)
-        assert seen == [b"1", b"2"], "iterating again begins another call"
+        assert seen == [b"1", b"2"], "iterating again must reconnect"
         task.cancel()
         await pages.aclose()
         with pytest.raises(asyncio.CancelledError):
@@ -151,15 +151,15 @@ def test_whoever_leaves_ends_another_task_that_waits_for_a_cluster_that_is_away(
     simulate(main)
 
 
-@pytest.mark.parametrize("turns", range(6))
-def test_a_page_that_comes_as_somebody_gives_up_is_not_lost(turns: int) -> None:
+@pytest.mark.parametrize("iterations", range(6))
+def test_a_page_that_comes_as_somebody_gives_up_is_not_lost(iterations: int) -> None:
     async def main() -> None:
         fake = FakeTransport()
         fake.pages = [[1.0, page(b"1", "-1", "1"), page(b"2", "1", "2")], [page(b"1", "-1", "1"), page(b"2", "1", "2")]]
         pages = following(fake)
         task = asyncio.create_task(anext(pages))  # type: ignore[arg-type]
         await asyncio.sleep(1.0)
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
         task.cancel()
         (found,) = await asyncio.gather(task, return_exceptions=True)
@@ -211,7 +211,7 @@ def test_messages_come_one_by_one() -> None:
 
 
 def test_stores_that_share_a_file_lose_nothing(tmp_path: Path) -> None:
-    """Each took the other's draft for its own: an offset was lost, or half a file was left."""
+    """Regression: stores shared a temporary file, which lost offsets or left a partial file."""
 
     async def main() -> None:
         stores = [FileOffsetStore(tmp_path / "offsets.json") for _ in range(8)]
@@ -253,5 +253,5 @@ def test_it_goes_on_where_it_said_that_it_was(tmp_path: Path) -> None:
 
     asyncio.run(called_off())
     (tmp_path / "offsets.json").write_text("[]")
-    with pytest.raises(ValueError, match="holds no offsets"):
+    with pytest.raises(ValueError, match="is not an offset file"):
         asyncio.run(store.load("worker-1"))

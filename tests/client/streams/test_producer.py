@@ -1,4 +1,4 @@
-"""Each record once and in order: numbers, batches, what is sent again and what is not."""
+"""Producer batching, sequence numbers, retries and failures."""
 
 import asyncio
 import gc
@@ -21,7 +21,7 @@ def made(fake: FakeTransport, limits: ProducerLimits = ONE, content_type: str | 
 
 
 async def begun(fake: FakeTransport, producer: Producer) -> None:
-    """The first batch is stored: from now on several may be under way."""
+    """Commit the first batch, after which several batches may be in flight."""
     await put(producer, "0")
     await settle()
     fake.answer(0, "0")
@@ -56,7 +56,7 @@ def test_what_gathers_while_others_are_under_way_leaves_as_one_batch() -> None:
 
 @pytest.mark.parametrize("epoch", [-1, 2**53])
 def test_an_epoch_that_no_server_takes_is_told_at_once(epoch: int) -> None:
-    """Over gRPC nothing can say it, and a batch that could not be sent would be one whose outcome is unknown."""
+    """gRPC cannot encode such an epoch, and the failed send would be reported as an unknown outcome."""
     with pytest.raises(ValueError, match="epoch must be from 0"):
         made(FakeTransport(), epoch=epoch)
 
@@ -109,7 +109,7 @@ def test_an_append_waits_for_room() -> None:
         fake.answer(1, "10")
         fake.answer(2, "11")
         await settle()
-        assert large.done(), "one that is larger than all the room there is has it alone"
+        assert large.done(), "a record larger than the buffer must be accepted once the buffer is empty"
 
     simulate(main)
 
@@ -132,7 +132,7 @@ def test_no_more_are_under_way_than_may_be_and_one_until_the_first_is_stored() -
 
 
 def test_batches_behind_one_that_was_refused_go_again_once_it_is_stored() -> None:
-    """The transport sends the first one again by itself; the others are told that it is missing."""
+    """The transport retries the first batch itself, while the later ones get a sequence gap error."""
 
     async def main() -> None:
         fake = FakeTransport()
@@ -144,7 +144,7 @@ def test_batches_behind_one_that_was_refused_go_again_once_it_is_stored() -> Non
         await settle()
         await put(producer, "d")
         await settle()
-        assert fake.seqs() == [1, 2, 3], "it would be refused, too"
+        assert fake.seqs() == [1, 2, 3], "no batch may be sent while there is a gap"
         fake.answer(0, "1")
         await settle()
         assert fake.seqs() == [1, 2, 3, 2, 3, 4]
@@ -203,7 +203,7 @@ def test_what_another_run_wrote_is_not_taken_for_stored() -> None:
         producer = made(fake)
         (ack,) = await put(producer, "a")
         fake.answer(0, AppendResult("9", duplicate=True))
-        with pytest.raises(e.ProducerFencedError, match=r"'me' wrote in epoch 0 before.*auto_claim=True"):
+        with pytest.raises(e.ProducerFencedError, match=r"'me' has already used epoch 0.*auto_claim=True"):
             await ack
 
     simulate(main)
@@ -240,7 +240,7 @@ RESENT.resent = True
 @pytest.mark.parametrize("answer", [AppendResult("9", duplicate=True, resent=True), RESENT])
 @pytest.mark.parametrize("auto_claim", [False, True])
 def test_a_first_batch_that_was_sent_twice_may_be_its_own_duplicate(answer: Any, *, auto_claim: bool) -> None:
-    """It was stored and its answer lost; or it never arrived, and another run was here."""
+    """Either the batch was committed and its response lost, or it never arrived and another run used the epoch."""
 
     async def main() -> None:
         fake = FakeTransport()
@@ -369,10 +369,10 @@ def test_a_body_that_throws_sends_nothing_more() -> None:
     simulate(main)
 
 
-@pytest.mark.parametrize("wrong", [{"batch_bytes": 0}, {"in_flight": -1}, {"linger_s": -0.1}])
-def test_limits_are_bounds(wrong: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match=f"{next(iter(wrong))} must"):
-        ProducerLimits(**wrong)
+@pytest.mark.parametrize("invalid", [{"batch_bytes": 0}, {"batch_records": -1}, {"linger_s": -0.1}])
+def test_limits_are_bounds(invalid: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match=f"{next(iter(invalid))} must"):
+        ProducerLimits(**invalid)
 
 
 def test_of_what_was_under_way_when_another_batch_was_refused_nobody_knows() -> None:
@@ -385,7 +385,7 @@ def test_of_what_was_under_way_when_another_batch_was_refused_nobody_knows() -> 
         fake.answer(0, e.TooLargeError("too large"))
         with pytest.raises(e.TooLargeError):
             await refused
-        with pytest.raises(e.OutcomeUnknownError, match="under way when another batch failed: too large"):
+        with pytest.raises(e.OutcomeUnknownError, match="in flight when another batch failed: too large"):
             await sent
         with pytest.raises(e.TooLargeError):
             await producer.flush()

@@ -1,4 +1,4 @@
-"""Flushing and closing, while others go on."""
+"""Flushing a producer and closing its stream during concurrent appends."""
 
 import asyncio
 
@@ -74,7 +74,7 @@ def test_it_closes_the_stream_behind_everything_that_it_took() -> None:
         fake.answer(1, AppendResult("2", closed=True))
         assert [(await each).closed for each in closing] == [True, True, True]
         await producer.aclose()
-        assert len(fake.appends) == 2, "it is closed once"
+        assert len(fake.appends) == 2, "the close must be sent only once"
 
     simulate(main)
 

@@ -1,4 +1,4 @@
-"""A producer against the rules of PROTOCOL 5.2.1, behind a transport that refuses, loses answers, and sends again."""
+"""A producer against a model of PROTOCOL 5.2.1, over a transport that rejects, loses responses and retries."""
 
 import asyncio
 from dataclasses import replace
@@ -15,7 +15,7 @@ from tests.support.virtual_time_node import simulate
 
 
 class Server:
-    """What a stream knows of one producer; the transport before it loses answers, refuses, and sends again."""
+    """A model of a stream's state for one producer, and of an unreliable transport in front of it."""
 
     def __init__(self, fake: FakeTransport, chance: Random, epoch: int, last: int) -> None:
         self.fake, self.chance = fake, chance
@@ -41,18 +41,18 @@ class Server:
         return AppendResult(str(len(self.stored)))
 
     def step(self) -> bool:
-        """Whether something is under way: one of what is, not always the oldest, comes a step further."""
+        """Advance a random request in flight by one step. Return False if there is none."""
         open_ = [number for number, (_, future) in enumerate(self.fake.appends) if not future.done()]
         if not open_:
             return False
         number = self.chance.choice(open_)
         what = self.chance.random()
         if what < 0.3:
-            return True  # It is refused for a moment, and sent again.
+            return True  # A transient rejection, which the transport retries.
         if what < 0.5:
             self.resent[number] = True
             if self.chance.random() < 0.5:
-                self.take(self.fake.appends[number][0])  # It arrived, and its answer did not.
+                self.take(self.fake.appends[number][0])  # The request arrived, but its response was lost.
             return True
         answer = self.take(self.fake.appends[number][0])
         if self.resent.get(number):
@@ -64,10 +64,10 @@ class Server:
         return True
 
 
-@pytest.mark.parametrize("number", range(200))
-def test_each_record_is_stored_once_and_in_order_or_it_is_told(number: int) -> None:
+@pytest.mark.parametrize("seed", range(200))
+def test_each_record_is_stored_once_and_in_order_or_it_is_told(seed: int) -> None:
     async def main() -> None:
-        chance, fake = Random(number), FakeTransport()
+        chance, fake = Random(seed), FakeTransport()
         before = chance.choice([-1, -1, 0, 3])
         server = Server(fake, chance, 0, before)
         fresh = before < 0 and chance.random() < 0.5
@@ -81,7 +81,7 @@ def test_each_record_is_stored_once_and_in_order_or_it_is_told(number: int) -> N
             await settle()
             assert server.step() or flushing.done()
         error = flushing.exception()
-        assert server.stored == records[: len(server.stored)], "in order, each once"
+        assert server.stored == records[: len(server.stored)], "records must be stored once and in order"
         if error is None:
             assert server.stored == records
         else:

@@ -1,4 +1,4 @@
-"""Subscriptions with the SDK, over gRPC and HTTP, against a node."""
+"""SDK subscriptions against a real node, over gRPC and HTTP."""
 
 import asyncio
 import time
@@ -42,7 +42,7 @@ async def write(client: Client, path: str, *messages: Any) -> None:
 
 
 async def work_of(client: Client, name: str, count: int) -> list[Work]:
-    """So much of what there is to do."""
+    """Run a worker until it has received ``count`` items and is idle, and return the items."""
     found = list[Work]()
     async with client.subscription(name).worker(idle_s=5) as worker:
         async for work in worker:
@@ -154,7 +154,7 @@ def test_workers_of_one_wake_stream_share_many_subscriptions(target: str) -> Non
             return done
 
         found = await asyncio.gather(work(), work(), work())
-        assert all(found), "each had some"
+        assert all(found), "every worker must receive work"
         assert sorted(chain(*found)) == list(range(6))
 
     play(target, script)
@@ -187,7 +187,7 @@ def test_several_streams_at_once(target: str) -> None:
 
         with pytest.raises(ZeroDivisionError):
             await work()
-        assert [each.json() for each in await work_of(client, name, 1)] == [[5]], "it was given back"
+        assert [each.json() for each in await work_of(client, name, 1)] == [[5]], "the failed item must be released"
 
     play(target, script)
 
@@ -206,7 +206,7 @@ def test_a_piece_that_failed_comes_again_in_the_same_block(target: str) -> None:
                 done.extend(work.json())
 
         async with client.subscription(name).worker(max_bytes=1, idle_s=0.1) as worker:
-            while len(failed) < 3:  # Over HTTP all of it is one piece.
+            while len(failed) < 3:  # Over HTTP, all messages arrive as one item.
                 with pytest.raises(ZeroDivisionError):
                     await try_all(worker)
             await try_all(worker)
@@ -216,7 +216,7 @@ def test_a_piece_that_failed_comes_again_in_the_same_block(target: str) -> None:
 
 
 def test_who_blocks_for_too_long_comes_on_all_the_same(target: str) -> None:
-    """His lease ended with each piece, and he began with the same one, for ever."""
+    """Regression: the lease expired during each item, and the worker restarted from the same item forever."""
 
     async def script(client: Client, name: str) -> None:
         await client.subscription(name).create(f"{name}/*", lease_s=1)
@@ -224,7 +224,7 @@ def test_who_blocks_for_too_long_comes_on_all_the_same(target: str) -> None:
         done = list[int]()
         async with client.subscription(name).worker(max_bytes=1, idle_s=0.5) as worker:
             async for work in worker:
-                time.sleep(1.5)  # noqa: ASYNC251 - That is what is tried.
+                time.sleep(1.5)  # noqa: ASYNC251 - Block the loop on purpose, so that heartbeats stop.
                 done += work.json()
         assert done == [1, 2, 3]
 
@@ -241,7 +241,7 @@ def test_who_has_lost_his_work_is_given_no_more_of_it(target: str) -> None:
             async for work in worker:
                 generations.append(work.generation)
                 if len(generations) == 1:
-                    time.sleep(1.5)  # noqa: ASYNC251 - Nothing is heard of him meanwhile: that is what is tried.
+                    time.sleep(1.5)  # noqa: ASYNC251 - Block the loop on purpose, so that heartbeats stop.
                     bob = await subscription.claim("Bob")
                     assert worker._lease is not None
                     await worker._lease.lost.wait()
@@ -297,7 +297,7 @@ def test_calls_end_when_another_worker_may_have_their_work(target: str) -> None:
             called.append(work.generation)
             if len(called) > 1:
                 return
-            time.sleep(1.5)  # noqa: ASYNC251 - Nothing is heard of him meanwhile: that is what is tried.
+            time.sleep(1.5)  # noqa: ASYNC251 - Block the loop on purpose, so that heartbeats stop.
             # In a task: the overdue heartbeat may be fenced, and this call cancelled, before the claim returns.
             rivals.append(asyncio.create_task(client.subscription(name).claim("Bob")))
             try:
@@ -309,21 +309,21 @@ def test_calls_end_when_another_worker_may_have_their_work(target: str) -> None:
             await worker.run(do)
         assert ended == [1]
         assert (await rivals[0]).generation > called[0]
-        assert len(called) == 2, "Bob was silent, too"
+        assert len(called) == 2, "the work must return when Bob's lease expires"
 
         async def fail(work: Work) -> None:
-            raise e.UnavailableError("of somebody else")
+            raise e.UnavailableError("raised by the handler")
 
         await write(client, f"{name}/a", 2)
         async with client.subscription(name).worker() as worker:
-            with pytest.raises(e.UnavailableError, match="somebody else"):
+            with pytest.raises(e.UnavailableError, match="raised by the handler"):
                 await worker.run(fail)
 
     play(target, script)
 
 
 def test_who_is_cut_off_ends_his_calls_when_the_lease_has_ended(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody told him that it had, and he went on beside the next one."""
+    """Regression: a partitioned worker never learned that its lease had expired, and ran alongside its successor."""
 
     async def script(client: Client, name: str) -> None:
         await client.subscription(name).create(f"{name}/*", lease_s=1)
@@ -405,7 +405,7 @@ def test_a_webhook_is_believed_and_answered_later(target: str, server: Server) -
             ):
                 with pytest.raises(RejectedWebhook):
                     await receiver.wake(headers, body)
-            with pytest.raises(RejectedWebhook, match="of the subscription"):
+            with pytest.raises(RejectedWebhook, match="unexpected subscription"):
                 await WebhookReceiver(client, "other").wake(told.headers, told.body)
             with pytest.raises(e.DurableStreamError, match="not a JWK set"):
                 await WebhookReceiver(f"{server.url}/v1/stream", name).wake(told.headers, told.body)

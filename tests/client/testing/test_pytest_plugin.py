@@ -1,4 +1,4 @@
-"""The fixtures that users get, as pytest runs them."""
+"""The public pytest fixtures, run by a nested pytest."""
 
 import os
 import subprocess
@@ -34,7 +34,7 @@ def test_the_others(durable_streams_node):
 
 def test_a_node_for_the_run_and_a_path_for_each_test(tmp_path: Path) -> None:
     (tmp_path / "test_mine.py").write_text(TESTS)
-    # Where the distribution is installed pytest finds the plugin by itself, and in a source tree it does not.
+    # Load the plugin explicitly: pytest discovers it in an installed package, but not in a source tree.
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [
         sys.executable,

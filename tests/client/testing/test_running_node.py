@@ -1,4 +1,4 @@
-"""``running_node``: a node for users' tests, from its start to the end of its process."""
+"""The life cycle of the test node that ``running_node`` starts."""
 
 import asyncio
 import os
@@ -18,7 +18,7 @@ from tests.support.cluster_process import is_running, until_gone
 pytestmark = pytest.mark.integration
 
 ALONE = "n1=127.0.0.1:1,n2=127.0.0.1:2,n3=127.0.0.1:3"
-"""Two of the three are not there: a node that is never ready."""
+"""A cluster whose other two members do not exist, so that the node never becomes ready."""
 
 
 def get(url: str) -> bytes:
@@ -61,7 +61,7 @@ def test_settings_of_the_programs_under_test_are_not_its_own(monkeypatch: pytest
 
 
 def test_what_it_said_is_told_when_it_does_not_start() -> None:
-    with pytest.raises(NodeNotReadyError, match=r"^the node ended with code 2; .*\n.*unknown setting 'htpt'"):
+    with pytest.raises(NodeNotReadyError, match=r"^the node exited with code 2; .*\n.*unknown setting 'htpt'"):
         running_node(arguments=["--htpt", "1"]).__enter__()
 
 
@@ -78,7 +78,7 @@ def never_ready(folder: Path, **limits: float) -> NodeProcess:
 
 def test_one_that_is_not_ready_in_time_is_killed_and_told_of(tmp_path: Path) -> None:
     waits = never_ready(tmp_path, ready_timeout_s=0.5)
-    with pytest.raises(NodeNotReadyError, match=r"^the node was not ready within 0\.5 s; its last lines:"):
+    with pytest.raises(NodeNotReadyError, match=r"^the node was not ready within 0\.5 s; last log lines:"):
         waits.__enter__()
     assert waits._child.returncode == -signal.SIGKILL
 

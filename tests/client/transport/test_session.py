@@ -14,7 +14,7 @@ Call = Callable[[Client, float | None], Awaitable[object]]
 
 
 class Called(Exception):
-    """Carries the timeout of the first transport call."""
+    """An exception that carries the timeout of the first transport call."""
 
 
 class Interceptor:

@@ -1,4 +1,4 @@
-"""Certificates that are renewed while a client lives."""
+"""Certificate rotation in a running client."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from tests.support.certificates import Office
 
 @looped
 async def test_what_is_renewed_counts_for_what_is_asked_from_then_on(tmp_path: Path) -> None:
-    """A gateway went on with the CA of its start, and knew no node that was started anew after the next one."""
+    """Regression: a gateway kept its initial CA, and rejected nodes that restarted after a CA rotation."""
     office = Office(tmp_path)
     files = office.files("client")
     transport = GrpcTransport(["nowhere:1"], tls=Tls(files.certificate, files.certificate, files.key))
@@ -29,7 +29,7 @@ async def test_what_is_renewed_counts_for_what_is_asked_from_then_on(tmp_path: P
         office.write("client", office.papers("newer"))
         assert await transport.renew()
         assert transport._former[0] is before
-        assert before.get_state(try_to_connect=False) is not grpc.ChannelConnectivity.SHUTDOWN, "calls may be on it"
+        assert before.get_state(try_to_connect=False) is not grpc.ChannelConnectivity.SHUTDOWN, "it may carry calls"
         Path(files.key).write_bytes(office.papers("another").key)
         with pytest.raises(OSError, match=r"KEY_VALUES_MISMATCH|key values mismatch"):
             await transport.renew()

@@ -13,11 +13,11 @@ ERROR = "ds-error-bin"
 """The trailer that holds the server's ``Error``."""
 
 Written = types.AppendResult | types.CreateResult | bool | DurableStreamError
-"""What became of a write; of a delete, whether the data stays for forks."""
+"""The outcome of a write. For a delete, it is whether the data is retained for forks."""
 
 
 def create(request: types.CreateRequest) -> pb.CreateRequest:
-    """To protobuf."""
+    """Encode a create request."""
     fork = request.fork
     return pb.CreateRequest(
         path=request.path,
@@ -32,7 +32,7 @@ def create(request: types.CreateRequest) -> pb.CreateRequest:
 
 
 def append(request: types.AppendRequest) -> pb.AppendRequest:
-    """To protobuf."""
+    """Encode an append request."""
     batch = request.producer
     return pb.AppendRequest(
         path=request.path,
@@ -48,7 +48,7 @@ def append(request: types.AppendRequest) -> pb.AppendRequest:
 def write(
     number: int, request: types.AppendRequest | types.CreateRequest | types.DeleteRequest, traceparent: str = ""
 ) -> pb.WriteRequest:
-    """To protobuf, as one of many."""
+    """Encode a request for the ``Write`` stream."""
     match request:
         case types.AppendRequest():
             return pb.WriteRequest(request_id=number, append=append(request), traceparent=traceparent)
@@ -60,7 +60,7 @@ def write(
 
 
 def written(reply: pb.WriteResponse) -> Written:
-    """What became of one of many."""
+    """Decode a response from the ``Write`` stream. A failure is returned, not raised."""
     match reply.WhichOneof("result"):
         case "append":
             done = reply.append
@@ -78,11 +78,11 @@ def written(reply: pb.WriteResponse) -> Written:
         case "error":
             return decode_error(reply.error)
         case _:
-            return errors.OutcomeUnknownError("the server's answer is of a newer kind: update this client")
+            return errors.OutcomeUnknownError("unrecognized write response from the server; upgrade this client")
 
 
 def created(reply: pb.CreateResponse) -> types.CreateResult:
-    """From protobuf."""
+    """Decode a create response."""
     return types.CreateResult(
         reply.existed,
         reply.content_type,
@@ -94,7 +94,7 @@ def created(reply: pb.CreateResponse) -> types.CreateResult:
 
 
 def head(reply: pb.HeadResponse) -> types.HeadResult:
-    """From protobuf."""
+    """Decode a stream's metadata."""
     return types.HeadResult(
         reply.content_type,
         reply.next_offset,
@@ -106,7 +106,7 @@ def head(reply: pb.HeadResponse) -> types.HeadResult:
 
 
 def listed(reply: pb.ListResponse) -> list[types.ListedStream]:
-    """From protobuf."""
+    """Decode a stream listing."""
     return [
         types.ListedStream(
             each.path,
@@ -122,7 +122,7 @@ def listed(reply: pb.ListResponse) -> list[types.ListedStream]:
 
 
 def page(found: pb.Page) -> types.Page:
-    """From protobuf."""
+    """Decode a page."""
     return types.Page(
         tuple(found.bodies),
         found.offset,
@@ -200,7 +200,7 @@ def _decode_code(found: pb.Error) -> DurableStreamError:
 
 
 def failure_of(target: str, error: grpc.aio.AioRpcError) -> DurableStreamError:
-    """The exception for a status of gRPC, of a call that may be made again without harm."""
+    """Return the exception for the gRPC status of an idempotent call."""
     trailers = dict(error.trailing_metadata() or ())
     found = trailers.get(ERROR)
     if isinstance(found, bytes):
@@ -208,7 +208,7 @@ def failure_of(target: str, error: grpc.aio.AioRpcError) -> DurableStreamError:
     words = f"{target}: {error.details()}"
     match error.code():
         case grpc.StatusCode.UNAVAILABLE | grpc.StatusCode.DEADLINE_EXCEEDED | grpc.StatusCode.CANCELLED:
-            return errors.UnavailableError(f"no node answers; the last one asked was {words}")
+            return errors.UnavailableError(f"no node responded; last tried {words}")
         case grpc.StatusCode.RESOURCE_EXHAUSTED:
             return errors.OverloadedError(words)
         case grpc.StatusCode.UNAUTHENTICATED:
@@ -216,6 +216,6 @@ def failure_of(target: str, error: grpc.aio.AioRpcError) -> DurableStreamError:
         case grpc.StatusCode.PERMISSION_DENIED:
             return errors.PermissionDeniedError(words)
         case grpc.StatusCode.UNIMPLEMENTED:
-            return DurableStreamError(f"{words}: is this the --grpc address of a node, and no older than this client?")
+            return DurableStreamError(f"{words}; check that this is a node's --grpc address and its version is recent")
         case code:
             return DurableStreamError(f"{words} ({code.name})")

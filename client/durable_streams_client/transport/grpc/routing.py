@@ -32,90 +32,90 @@ MAX_PROBES = 16
 """The maximum number of probes in that interval. A cluster has fewer nodes."""
 
 Stub = Callable[[str], "StreamsAsyncStub"]
-"""Returns the stub of a node, given its target."""
+"""A function that returns the stub for a target."""
 Metadata = Callable[[], tuple[tuple[str, str], ...]]
-"""Returns the metadata for one call."""
+"""A function that returns the metadata for one call."""
 
 
 class Routes:
-    """Nodes of a cluster: those that were named or found, which of them failed when, and which one leads.
+    """The known nodes of a cluster, their recent failures, and the leader.
 
-    One is asked until it fails, so that what is written to one stream keeps its order. Clients begin with different
-    ones.
+    Calls go to the same node until it fails, which keeps writes to a stream in order. Clients start at different nodes
+    to spread the load.
     """
 
     def __init__(self, targets: Sequence[str], first: int = 0) -> None:
-        """``targets``: ``HOST:PORT`` of at least one node; ``first``: which to begin with, any number."""
+        """Start with the target at index ``first``, modulo the number of targets. ``targets`` must not be empty."""
         assert targets
         first %= len(targets)
         self._targets = [*targets[first:], *targets[:first]]
         self._failed: dict[str, float] = {}
         self.leader: str | None = None
-        """The one that leads, if that is known: what is written there takes one hop less."""
+        """The leader's target, if known. Writing to the leader saves a hop."""
 
     def add(self, target: str) -> None:
-        """One more; those that were there come before it."""
+        """Add a target with the lowest priority, unless it is already known."""
         if target not in self._targets:
             self._targets.append(target)
 
     def choose_for_writes(self, now_s: float) -> str:
-        """The one that leads, unless it failed or nobody is known to."""
+        """Return the leader if it is known and has not failed recently. Otherwise choose as for reads."""
         if self.leader is not None and now_s - self._failed.get(self.leader, -AVOIDED_S) >= AVOIDED_S:
             return self.leader
         return self.choose(now_s)
 
     def choose(self, now_s: float) -> str:
-        """The one to ask now: that worked before, else the one that failed longest ago."""
+        """Return the first target without a recent failure, or else the one with the oldest failure."""
         for target in self._targets:
             if now_s - self._failed.get(target, -AVOIDED_S) >= AVOIDED_S:
                 return target
         return min(self._targets, key=lambda target: self._failed[target])
 
     def failed(self, target: str, now_s: float) -> None:
-        """It did not answer, or said that it does not serve: others come before it."""
+        """Record that a node was unreachable or unavailable, so that others are preferred."""
         self._failed[target] = now_s
         if self._targets[0] == target:
             self._targets.append(self._targets.pop(0))
 
     def worked(self, target: str) -> None:
-        """It answered."""
+        """Record that a node responded."""
         self._failed.pop(target, None)
 
 
 class NodeDiscovery:
-    """Watches the cluster topology and keeps a client's routes up to date."""
+    """A watcher of the cluster topology that keeps a client's routes up to date."""
 
     def __init__(
         self, named: Sequence[str], routes: Routes, stub: Stub, metadata: Metadata, on_leader: Callable[[str], None]
     ) -> None:
-        """No call is made yet.
+        """Configure discovery without starting it.
 
         Args:
-            named: targets that the user gave.
-            routes: get those that are found.
-            stub: gives that of a node, by its target.
-            metadata: gives what goes with a call.
-            on_leader: called with the target of the node that leads, whenever that is another one.
+            named: The targets that the user configured.
+            routes: Receives the discovered targets.
+            stub: Returns the stub for a target.
+            metadata: Returns the metadata for a call.
+            on_leader: Called with the leader's target whenever it changes.
         """
         self._named = tuple(named)
         self._routes, self._stub, self._metadata, self._on_leader = routes, stub, metadata, on_leader
         self._cluster = ""
         self._targets: dict[str, str] = {}
-        """Where each node is reached, by its name: those that have said so themselves."""
+        """The verified target of each node, by node name."""
         self._asked: dict[str, float] = {}
-        """When each target was asked who it is."""
+        """The time of each target's last identity probe."""
         self._asking: dict[str, asyncio.Task[None]] = {}
-        """By target."""
+        """The probes in flight, by target."""
         self._last: pb.TopologyResponse | None = None
         self._running: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin, if that was not done before."""
+        """Start discovery unless it is already running."""
         if self._running is None:
             self._running = asyncio.get_running_loop().create_task(self._run(), name="durable-streams-nodes")
 
     async def aclose(self) -> None:
-        """Ask no more."""
+        """Stop discovery and cancel all probes."""
         tasks = [*self._asking.values(), *([self._running] if self._running is not None else [])]
         for task in tasks:
             task.cancel()
@@ -140,7 +140,7 @@ class NodeDiscovery:
                     self._told(target, reply)
             except grpc.aio.AioRpcError as error:
                 if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    return  # A server from before there was this.
+                    return  # The server is too old to report its topology.
                 if error.code() is grpc.StatusCode.UNAVAILABLE:
                     self._routes.failed(target, now())
             finally:
@@ -148,7 +148,7 @@ class NodeDiscovery:
             await asyncio.sleep(backoff.wait_s())
 
     def _told(self, target: str, reply: pb.TopologyResponse) -> None:
-        """A node that is believed says who there is."""
+        """Apply a topology from a verified node, and probe the targets that are not verified yet."""
         self._cluster = self._cluster or reply.cluster
         if reply.cluster != self._cluster:
             return
@@ -156,7 +156,7 @@ class NodeDiscovery:
         self._last = reply
         unknown = [each for each in self._named if each not in self._targets.values()]
         told = [node.target for node in reply.nodes if self._is_news(node)]
-        # Those that were named first: a node that is reached so is not dialed by another name, too.
+        # Probe the seeds first, so that a node reachable through a seed is not also dialed at its advertised address.
         for each in unknown:
             self._probe(each, reply)
         if not any(each in self._asking for each in unknown):

@@ -16,13 +16,13 @@ TYPES: Mapping[types.SubscriptionType, "pb.SubscriptionType.ValueType"] = {
 }
 
 Channel = Callable[[str], grpc.aio.Channel]
-"""Returns the channel to a node, given its target."""
+"""A function that returns the channel to a target."""
 Invoke = Callable[[Callable[[str], Any], object, float], Awaitable[Any]]
-"""``GrpcTransport._invoke``."""
+"""The signature of ``GrpcTransport._invoke``."""
 
 
 class GrpcSubscriptions:
-    """Implements ``SubscriptionTransport``."""
+    """The gRPC implementation of ``SubscriptionTransport``."""
 
     def __init__(self, channel: Channel, invoke: Invoke) -> None:
         self._channel = channel

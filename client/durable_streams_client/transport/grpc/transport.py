@@ -37,24 +37,24 @@ if TYPE_CHECKING:
     from durable_streams_proto.v1.streams_pb2_grpc import StreamsAsyncStub
 
 ATTEMPT_S = 20.0
-"""One node has so long to answer a read; it waits for a leader itself, some fifteen seconds."""
+"""The timeout of one unary call. It exceeds the 15 seconds or so that a node may wait for a leader."""
 CONNECT_MS = 2000
-"""How long one TCP connection may take."""
+"""The timeout of one TCP connection attempt."""
 MESSAGE_BYTES = 65 * 1024 * 1024
-"""The largest append that a server may be told to take, and what is around it."""
+"""The largest append that a server can be configured to accept, plus protocol overhead."""
 
 OPTIONS = [
     ("grpc.max_send_message_length", MESSAGE_BYTES),
     ("grpc.max_receive_message_length", MESSAGE_BYTES),
     ("grpc.max_metadata_size", 16 * 1024),
-    # A node that stopped, or a cable that was pulled, is noticed within twenty seconds.
+    # Detect a frozen node or a dead link within 20 seconds.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.http2.max_pings_without_data", 0),
-    # HTTP_PROXY and its like are for the world outside.
+    # HTTP_PROXY and similar variables are meant for external traffic.
     ("grpc.enable_http_proxy", 0),
-    # What may be tried again is decided here; and DNS has no say in it.
+    # The SDK decides what is safe to retry. Neither gRPC nor a service config from DNS may override that.
     ("grpc.enable_retries", 0),
     ("grpc.service_config_disable_resolution", 1),
     ("grpc.initial_reconnect_backoff_ms", 100),
@@ -64,11 +64,11 @@ OPTIONS = [
 
 RANDOM = SystemRandom()
 Said = list[tuple[str, bytes]]
-"""Where something was said, and the words."""
+"""A batch of broadcast messages, as (topic, payload) pairs."""
 
 
 class GrpcTransport:
-    """See ``Transport``."""
+    """The gRPC implementation of ``Transport``."""
 
     def __init__(
         self,
@@ -78,13 +78,13 @@ class GrpcTransport:
         *,
         waits_for_room: bool = True,
     ) -> None:
-        """No connection is made yet.
+        """Configure the transport. Channels are opened on first use.
 
         Args:
-            targets: ``HOST:PORT`` of listeners for clients (``--grpc``); one is enough, several survive.
-            token: who this is, if the server asks for that; a function is asked before each call.
-            tls: whom to believe, and what to show; None: not encrypted.
-            waits_for_room: try again what is refused because too much is under way; else OverloadedError at once.
+            targets: The ``HOST:PORT`` gRPC addresses of nodes. One suffices; more allow starting while a node is down.
+            token: A bearer token, or a function that is called before each call to provide one.
+            tls: The CA and client certificate, or None for plaintext.
+            waits_for_room: Whether to retry under backpressure. If False, ``OverloadedError`` is raised immediately.
         """
         self._waits_for_room = waits_for_room
         self._metadata = metadata_of(token)
@@ -93,7 +93,7 @@ class GrpcTransport:
         self._routes = Routes(targets, RANDOM.randrange(len(targets)))
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._former: list[grpc.aio.Channel] = []
-        """Made before the files of ``tls`` changed: there may be calls on them."""
+        """Channels from before the last TLS reload. They may still carry calls."""
         self._writer = Writer(self._routes, self._stub, self._metadata, waits_for_room=waits_for_room)
         self._discovery = NodeDiscovery(targets, self._routes, self._stub, self._metadata, self._writer.lead)
         self._closed = asyncio.Event()
@@ -102,37 +102,37 @@ class GrpcTransport:
     # ---------------------------------------------------------------------------------------------------------- writes
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
-        """See ``Transport``."""
+        """Queue an append on the ``Write`` stream."""
         return self._writer.send(request, timeout_s)
 
     def create(self, request: CreateRequest, timeout_s: float) -> "asyncio.Future[CreateResult]":
-        """See ``Transport``; leaves in the order of these calls, among appends, too."""
+        """Queue a create on the ``Write`` stream, in order with all other writes."""
         return self._writer.send(request, timeout_s)
 
     def delete(self, path: str, timeout_s: float) -> "asyncio.Future[bool]":
-        """See ``Transport``; in its turn, as ``create``."""
+        """Queue a delete on the ``Write`` stream, in order with all other writes."""
         return self._writer.send(DeleteRequest(path), timeout_s)
 
     # ----------------------------------------------------------------------------------------------------------- reads
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:
-        """See ``Transport``."""
+        """Call ``Head``."""
         return codec.head(
             await self._invoke(lambda target: self._stub(target).Head, pb.HeadRequest(path=path), timeout_s)
         )
 
     async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> list[ListedStream]:
-        """See ``Transport``."""
+        """Call ``List``."""
         request = pb.ListRequest(prefix=prefix, after=after, limit=limit)
         return codec.listed(await self._invoke(lambda target: self._stub(target).List, request, timeout_s))
 
     async def read(self, path: str, offset: Offset, max_bytes: int, timeout_s: float) -> Page:
-        """See ``Transport``."""
+        """Call ``Read``."""
         request = pb.ReadRequest(path=path, offset=offset, max_bytes=max_bytes)
         return codec.page(await self._invoke(lambda target: self._stub(target).Read, request, timeout_s))
 
     async def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
-        """See ``Transport``."""
+        """Yield the pages of one ``Follow`` call."""
         target = self._routes.choose(_now())
         call = self._stub(target).Follow(
             pb.FollowRequest(path=path, offset=offset, max_bytes=max_bytes), metadata=self._metadata()
@@ -141,7 +141,7 @@ class GrpcTransport:
             async for page in call:
                 self._routes.worked(target)
                 found = codec.page(page)
-                del page  # The next one may be long in coming.
+                del page  # Do not hold the page in memory while waiting for the next one.
                 yield found
                 del found
         except grpc.aio.AioRpcError as error:
@@ -152,7 +152,7 @@ class GrpcTransport:
             call.cancel()
 
     async def share(self, said: AsyncIterator[Said]) -> AsyncGenerator[Said, None]:
-        """For gateways: what is said beside the log (``Broadcast``), until the node ends it or cannot be reached."""
+        """Exchange ephemeral broadcasts with a node until the call ends. Only gateways use this."""
         target = self._routes.choose(_now())
         call = self._stub(target).Broadcast(metadata=self._metadata())
 
@@ -164,8 +164,10 @@ class GrpcTransport:
                     )
                 )
 
-        telling = asyncio.create_task(tell())  # Given the iterator, the library goes on to read it after the call.
-        telling.add_done_callback(lambda done: done.cancelled() or done.exception())  # The call says why.
+        # Write from our own task: gRPC would keep reading an iterator after the call has ended.
+        telling = asyncio.create_task(tell())
+        # The read loop reports the failure.
+        telling.add_done_callback(lambda done: done.cancelled() or done.exception())
         try:
             async for heard in call:
                 self._routes.worked(target)
@@ -203,11 +205,11 @@ class GrpcTransport:
                 raise self._called_off()
 
     def _called_off(self) -> BaseException:
-        """The end of this client ends its calls; so does whoever waits for one, when that is called off itself."""
+        """Return the exception for a cancelled call, depending on whether the client was closed."""
         return errors.ClientClosedError("this client was closed") if self._closed.is_set() else asyncio.CancelledError()
 
     def _failure(self, target: str, error: grpc.aio.AioRpcError) -> DurableStreamError:
-        """What to raise for it, of a call that changes nothing."""
+        """Return the exception for a failed idempotent call, and mark the node as failed if it is unavailable."""
         failure = failure_of(target, error)
         if isinstance(failure, errors.UnavailableError):
             self._routes.failed(target, _now())
@@ -233,21 +235,21 @@ class GrpcTransport:
         return channel
 
     async def renew(self) -> bool:
-        """Read the files of ``tls`` again; whether they changed. Then they count for whatever is asked from now on.
+        """Reload the TLS files, and return whether they changed. New calls use the new credentials.
 
         Raises:
-            OSError: one cannot be read, or they do not belong together: those of before go on to count.
+            OSError: A file cannot be read, or the key does not match the certificate. The old credentials stay in use.
         """
         if self._tls is None or (files := self._tls.read()) == self._files:
             return False
-        self._tls.for_http()  # A key that is not the certificate's yet is none.
+        self._tls.for_http()  # Validate the pair: during a rotation, the key and the certificate may not match yet.
         self._files = files
-        self._former += self._channels.values()  # To close one would end the calls on it.
+        self._former += self._channels.values()  # Closing a channel would cancel its calls.
         self._channels = {}
         return True
 
     async def aclose(self) -> None:
-        """See ``Transport``."""
+        """Stop the writer and discovery, and close all channels."""
         self._closed.set()
         await self._writer.aclose()
         await self._discovery.aclose()
@@ -257,7 +259,7 @@ class GrpcTransport:
 
 
 def metadata_of(token: Token | None) -> Metadata:
-    """What says who this is, for each call; it raises UnavailableError when ``token`` is a function that fails."""
+    """Return a provider of authorization metadata. It raises ``UnavailableError`` if a token function fails."""
     if token is None:
         return tuple
     if callable(token):

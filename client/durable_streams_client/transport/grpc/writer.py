@@ -1,7 +1,7 @@
 """Pipelined writes on one ``Write`` stream to one node at a time.
 
-An operation is open until it has an outcome. When a stream breaks, the operations that are idempotent or were never
-sent go out again, in order, on the next stream. The others fail with ``OutcomeUnknownError``.
+An operation is pending until it has an outcome. When a stream breaks, operations that are idempotent or were never
+sent are resent, in order, on the next stream. The others fail with ``OutcomeUnknownError``.
 """
 
 import asyncio
@@ -26,52 +26,61 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 Request = AppendRequest | CreateRequest | DeleteRequest
 
 MOST_BYTES = "ds-max-append-bytes"
-"""The server's metadata that says how large an append may be."""
+"""The metadata key under which the server reports its append size limit."""
 MOST_PATH = 16 * 1024
-"""No server takes as much."""
+"""A path length that exceeds every server's limit."""
 OVERHEAD_BYTES = 128
-"""Of a request, beside its body."""
+"""The estimated size of a request without its body."""
 CONNECT_S = 2.5
 RESTS_S = 2.0
-"""If something is to be sent again within so long, the rest waits for it. Later, it may wait for the rest: for a delete
-that makes room, say."""
+"""The longest retry delay for which all sending pauses to preserve order.
+
+With a longer delay, other requests go first, because one of them may be the delete that frees the needed space.
+"""
 SILENT_S = 5.0
-"""A node that answers nothing for so long is left, and nobody knows what became of what it was given. An election takes
-less."""
+"""The time after which an unresponsive node is abandoned, leaving its requests with unknown outcomes.
+
+It is longer than an election.
+"""
 BATCH_BYTES = 256 * 1024
 BATCH_REQUESTS = 512
-"""What leaves in one message, at most; a larger append leaves alone."""
+"""The limits of one gRPC message. A larger append is sent in a message of its own."""
 
 
 class _Open:
-    """One operation."""
+    """A write that has no outcome yet."""
 
     __slots__ = ("future", "in_flight", "may_repeat", "number", "sent_s", "size", "timer", "unknown", "waits", "wire")
 
     def __init__(self, number: int, request: Request, timer: asyncio.TimerHandle) -> None:
-        """Raises TypeError, ValueError: the request has a value that no field takes; BadRequestError: a long path."""
+        """Encode the request.
+
+        Raises:
+            BadRequestError: A path is too long.
+            TypeError, ValueError: A value does not fit its protobuf field.
+        """
         source = request.fork.source if isinstance(request, CreateRequest) and request.fork is not None else ""
         if max(len(request.path), len(source)) > MOST_PATH:
-            # One message that is too large ends the call for all that are in it.
+            # An oversized message would fail the stream, and every request on it.
             raise errors.BadRequestError(f"path is longer than {MOST_PATH} characters", "path", "path_too_long")
         self.number, self.timer = number, timer
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self.wire = codec.write(number, request, current_traceparent())
         self.size = OVERHEAD_BYTES + (len(request.body) if not isinstance(request, DeleteRequest) else 0)
         self.may_repeat = not isinstance(request, AppendRequest) or request.is_idempotent
-        """Whether it may happen twice without harm."""
+        """Whether the request is safe to apply twice."""
         self.in_flight = False
-        """It was sent on this call, and is not answered."""
+        """Whether the request was sent on the current stream and awaits its response."""
         self.sent_s = 0.0
-        """When."""
+        """The event loop time at which it was last sent."""
         self.unknown = False
-        """It was sent before, and nobody knows what became of that."""
+        """Whether an earlier attempt has an unknown outcome."""
         self.waits = False
-        """It was refused for a moment, and is sent again after that."""
+        """Whether the request is waiting for a retry delay to pass."""
 
 
 class Writer:
-    """All writes of one client."""
+    """The sender of all of a client's writes, which batches, retries and fails over."""
 
     def __init__(
         self,
@@ -81,7 +90,7 @@ class Writer:
         *,
         waits_for_room: bool = True,
     ) -> None:
-        """As ``GrpcTransport``; ``stub`` gives that of a node, by its target, ``metadata`` what goes with a call."""
+        """Initialize the writer. The stream opens with the first request."""
         self._waits_for_room = waits_for_room
         self._routes = routes
         self._stub = stub
@@ -90,37 +99,37 @@ class Writer:
         self._unsent: deque[_Open] = deque()
         self._last = 0
         self._wake = asyncio.Event()
-        """There is something to send."""
+        """Set when there may be requests to send."""
         self._running: asyncio.Task[None] | None = None
         self._backoff = Backoff(SystemRandom().random)
         self._refused: list[_Open] = []
-        """For a moment: nothing leaves until that is over, so that nothing overtakes these."""
+        """Requests that await a short retry delay. Nothing is sent meanwhile, so that they are not overtaken."""
         self._resting: asyncio.TimerHandle | None = None
         self._leaves = False
-        """The node that is written to does not serve: what it was given is waited for, and nothing more is."""
+        """Whether the stream is draining: nothing more is sent, and it closes once no request is in flight."""
         self._moves = False
-        """Another call is made, perhaps to another node that leads now; nothing is wrong with this one."""
+        """Whether the drain is planned, as after a leader change, so that the node does not count as failed."""
         self._target: str | None = None
-        """The node that is written to."""
+        """The node that the current stream is connected to."""
         self._left = asyncio.Event()
-        """The call is to be ended now."""
+        """Set to close the current stream now."""
         self._answered_s = 0.0
-        """When something was answered on this call, or it began."""
+        """The time of the last response on this stream, or of its start."""
         self._silent_s = 0.0
-        """When something was sent that it has not answered in time, nor anything since; 0: there is nothing such."""
+        """The send time of the first request that timed out with no response of any kind since, or 0."""
         self._trouble = ""
-        """What was in the way last, for people."""
+        """The most recent problem, for error messages."""
         self._most_bytes: int | None = None
-        """Of one append, as the node says that is written to; None: it is not known yet."""
+        """The current node's append size limit, or None until it is known."""
         self._closed = False
 
     def send(self, request: Request, timeout_s: float) -> "asyncio.Future[Any]":
-        """Send a request in its turn; its future has an outcome after ``timeout_s`` (seconds) at the latest.
+        """Queue a request. The returned future resolves within ``timeout_s`` seconds.
 
         Raises:
-            ClientClosedError: it is not sent.
-            BadRequestError: its path is longer than any.
-            TypeError, ValueError: the request has a value that no field takes.
+            ClientClosedError: The writer is closed.
+            BadRequestError: A path is too long.
+            TypeError, ValueError: A value does not fit its protobuf field.
         """
         if self._closed:
             raise errors.ClientClosedError("this client was closed")
@@ -141,13 +150,13 @@ class Writer:
         return operation.future
 
     def lead(self, target: str) -> None:
-        """This node leads: go on there, once what was sent elsewhere is answered."""
+        """Switch to a new leader once the requests in flight have their responses."""
         if self._target is not None and self._target != target:
             self._leaves = self._moves = True
             self._leave_if_done()
 
     async def aclose(self) -> None:
-        """End the call; what is open is told so."""
+        """Close the stream and fail all pending operations."""
         self._closed = True
         if self._running is not None:
             self._running.cancel()
@@ -161,7 +170,7 @@ class Writer:
         self._open.pop(operation.number, None)
         operation.timer.cancel()
         if operation.future.done():
-            return  # Nobody waits any more.
+            return  # The caller cancelled it.
         if isinstance(outcome, DurableStreamError):
             operation.future.set_exception(outcome.after_another() if operation.unknown else outcome)
         elif isinstance(outcome, AppendResult | CreateResult) and operation.unknown:
@@ -178,13 +187,13 @@ class Writer:
     def _too_late(self, number: int, timeout_s: float) -> None:
         operation = self._open[number]
         if operation.in_flight and operation.sent_s >= self._answered_s:
-            # The node has said nothing since. It may wait for an election; or its process hangs, and answers pings all
-            # the same.
+            # The node has not responded since. It may be waiting for an election, or its process may be hung while gRPC
+            # still answers pings.
             self._silent_s = self._silent_s or operation.sent_s
             if asyncio.get_running_loop().time() - self._silent_s >= SILENT_S:
-                self._trouble = "the node that was asked does not answer"
+                self._trouble = "the node is unresponsive"
                 self._left.set()
-        why = f"no answer within {timeout_s:g} s{f': {self._trouble}' if self._trouble else ''}"
+        why = f"no response within {timeout_s:g} s{f': {self._trouble}' if self._trouble else ''}"
         self._give_up(operation, why, errors.UnavailableError)
         self._leave_if_done()
 
@@ -199,7 +208,7 @@ class Writer:
                 self._leaves, self._trouble = True, str(outcome)
                 now = asyncio.get_running_loop().time()
                 if not (operation.unknown or may_end_in_time(now - operation.sent_s, operation.timer.when() - now)):
-                    self._settle(operation, outcome)  # Else it is sent on the next call, in its turn.
+                    self._settle(operation, outcome)  # Otherwise it is resent, in order, on the next stream.
             case errors.StorageFullError():
                 self._settle(operation, outcome)
             case errors.OverloadedError() if not self._waits_for_room:
@@ -211,13 +220,13 @@ class Writer:
                 operation.unknown, self._trouble = True, str(outcome)
                 self._again(operation)
             case errors.StreamNotFoundError() if operation.unknown and operation.wire.HasField("delete"):
-                self._settle(operation, False)  # By the sending before.
+                self._settle(operation, False)  # The earlier attempt deleted it.
             case _:
                 self._backoff.reset()
                 self._settle(operation, outcome)
 
     def _again(self, operation: _Open, after_s: float = 0.0) -> None:
-        """Send it again after a rest, not before ``after_s``; all that were refused meanwhile go with it."""
+        """Retry after a backoff of at least ``after_s`` seconds, together with other rejected operations."""
         operation.waits = True
         loop = asyncio.get_running_loop()
         if after_s > RESTS_S:
@@ -243,7 +252,7 @@ class Writer:
         self._wake.set()
 
     def _refuse_all(self, failure: DurableStreamError) -> None:
-        """Nothing that is open would fare better: the token is wrong."""
+        """Fail all pending operations after an authentication or authorization error, which would affect each."""
         for operation in list(self._open.values()):
             if operation.in_flight or operation.unknown:
                 self._give_up(operation, str(failure), type(failure))
@@ -272,7 +281,7 @@ class Writer:
                     self._refuse_all(failure_of(target, error))
             except TimeoutError:
                 self._trouble = f"{target}: no connection within {CONNECT_S:g} s"
-            except errors.UnavailableError as error:  # There is no token.
+            except errors.UnavailableError as error:  # The token provider failed.
                 self._trouble = str(error)
             self._target = None
             self._break(all_told=all_told)
@@ -283,9 +292,9 @@ class Writer:
                 await asyncio.sleep(self._backoff.wait_s())
 
     async def _converse(self, target: str) -> bool:
-        """One call, until it ends, or the node says that it does not serve, or says nothing.
+        """Run one ``Write`` stream until it ends, drains or times out.
 
-        Whether the node ended it well: then it has answered all that it has taken.
+        Return whether the node ended it cleanly, in which case it responded to every request that it accepted.
         """
         call = self._stub(target).Write(metadata=self._metadata())
         tasks: list[asyncio.Future[Any]] = []
@@ -293,14 +302,14 @@ class Writer:
             async with asyncio.timeout(CONNECT_S):
                 told = dict(await call.initial_metadata() or ())
                 if MOST_BYTES not in told:
-                    await call.read()  # It was refused: this raises why.
+                    await call.read()  # The node rejected the call. This raises its status.
                     return False
             self._most_bytes = int(told[MOST_BYTES])
             reading = asyncio.ensure_future(self._read_all(call))
             tasks += [reading, asyncio.ensure_future(self._left.wait()), asyncio.ensure_future(self._send_all(call))]
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if reading.done():
-                reading.result()  # It raises why the call ended.
+                reading.result()  # Raises the call's status if it failed.
             return reading.done()
         finally:
             call.cancel()
@@ -317,7 +326,7 @@ class Writer:
             self._left.set()
 
     async def _read_all(self, call: Any) -> None:
-        """Return when the node has no more to say. Raises AioRpcError."""
+        """Handle responses until the node ends the stream. Raises AioRpcError if the stream fails."""
         now = asyncio.get_running_loop().time
         while isinstance(replies := await call.read(), pb.WriteResponseBatch):
             self._answered_s, self._silent_s = now(), 0.0
@@ -328,7 +337,7 @@ class Writer:
             self._leave_if_done()
 
     async def _send_all(self, call: Any) -> None:
-        """Return when the call takes no more; the reader is told why."""
+        """Send batches until a write fails, then give the reader time to receive the call's status."""
         now = asyncio.get_running_loop().time
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
             while True:
@@ -352,7 +361,7 @@ class Writer:
                 self._settle(operation, False)
                 continue
             if self._most_bytes is not None and operation.size > self._most_bytes + OVERHEAD_BYTES:
-                # Not sent: one message that is too large for the server ends the call for all.
+                # Reject it locally: an oversized message would fail the stream, and every request on it.
                 self._unsent.popleft()
                 self._settle(operation, errors.TooLargeError(f"body is larger than {self._most_bytes} bytes", "body"))
                 continue
@@ -365,7 +374,7 @@ class Writer:
         return batch
 
     def _break(self, *, all_told: bool) -> None:
-        """The call ended: what may happen twice, and what was never taken, is sent again in its order."""
+        """After a stream ends, requeue idempotent and unaccepted operations in order, and fail the rest."""
         for operation in list(self._open.values()):
             if not operation.in_flight:
                 continue

@@ -1,4 +1,4 @@
-"""Builds HTTP requests, and decodes responses into SDK values and exceptions. Performs no I/O."""
+"""HTTP request building, and decoding of responses into SDK values and exceptions. Performs no I/O."""
 
 import json
 import re
@@ -33,26 +33,26 @@ RequestHeaders = Mapping[str, str] | Callable[[], Mapping[str, str]]
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One response; ``headers`` by lower-case name."""
+    """An HTTP response. ``headers`` is keyed by lower-case name."""
 
     status: int
     headers: Mapping[str, str]
     body: bytes
     again: bool = False
-    """A request before it may have done the same."""
+    """Whether an earlier attempt of the request may have taken effect."""
 
     def header(self, name: str) -> str:
-        """Raises DurableStreamError: it is not there, so no server of streams has answered."""
+        """Return a header that the protocol requires, or raise ``DurableStreamError`` if it is missing."""
         value = self.headers.get(name)
         if value is None:
             raise DurableStreamError(
-                f"the answer ({self.status}) has no {name}: is this the URL of a server of streams?"
+                f"the {self.status} response has no {name} header; is this the URL of a Durable Streams server?"
             )
         return value
 
     @property
     def closed(self) -> bool:
-        """It says that the stream is closed, and ends here (PROTOCOL 4.1)."""
+        """Whether the response marks the end of a closed stream (PROTOCOL 4.1)."""
         return self.headers.get("stream-closed", "").lower() == "true"
 
 
@@ -60,7 +60,7 @@ class Answer:
 
 
 def base_of(url: str) -> str:
-    """The URL that streams are below: a server's own URL, without a path, means ``/v1/stream`` there."""
+    """Return the base URL of streams. A URL without a path gets ``/v1/stream``."""
     base = url.rstrip("/")
     return base if urlsplit(base).path else base + PREFIX
 
@@ -77,25 +77,25 @@ def quote_path(path: str) -> str:
 
 
 def headers_for_all(token: Token | None, headers: RequestHeaders) -> Headers:
-    """What goes with each request.
+    """Return the headers to send with every request.
 
     Raises:
-        ValueError: none of ``headers`` takes the place of what the protocol says.
-        UnavailableError: ``token`` is a function that fails.
+        ValueError: A header is malformed or reserved for the protocol.
+        UnavailableError: The token provider failed.
     """
     more = headers() if callable(headers) else headers
     named = {"authorization": f"Bearer {encoding.asked(token)}"} if token is not None else {}
     named |= {name.lower(): value for name, value in more.items()}
     for name, value in named.items():
         if not _NAME.fullmatch(name) or not _VALUE.fullmatch(value) or value != value.strip():
-            raise ValueError(f"{name!r} is no header, or has a value that none has")
+            raise ValueError(f"header {name!r} has an invalid name or value")
         if name in _MANAGED_HEADERS or name.startswith(("stream-", "producer-")):
-            raise ValueError(f"{name} is a header that the client sets itself")
+            raise ValueError(f"header {name!r} is reserved: the client sets it")
     return [_header(*each) for each in named.items()]
 
 
 def append_headers(request: types.AppendRequest) -> Headers:
-    """Of a POST (PROTOCOL 5.2). Raises BadRequestError: a value has characters that no header has."""
+    """Return the headers of an append (PROTOCOL 5.2). Raise ``BadRequestError`` if a value is invalid."""
     headers = [_header("content-type", request.content_type)] if request.content_type is not None else []
     if request.close:
         headers.append((b"stream-closed", b"true"))
@@ -111,7 +111,7 @@ def append_headers(request: types.AppendRequest) -> Headers:
 
 
 def create_headers(request: types.CreateRequest, base: str) -> Headers:
-    """Of a PUT (PROTOCOL 5.1, 4.2); ``base``: the URL that streams are below. Raises BadRequestError."""
+    """Return the headers of a create or fork (PROTOCOL 5.1, 4.2). Raise ``BadRequestError`` for invalid values."""
     headers = [_header("content-type", request.content_type)] if request.content_type is not None else []
     if request.ttl_s is not None:
         headers.append(_header("stream-ttl", str(request.ttl_s)))
@@ -132,7 +132,7 @@ def _header(name: str, value: str | bytes) -> tuple[bytes, bytes]:
     try:
         sent = value if isinstance(value, bytes) else value.encode("latin-1")
     except UnicodeEncodeError:
-        raise errors.BadRequestError(f"{name} has characters that no header has", name) from None
+        raise errors.BadRequestError(f"{name} has characters outside Latin-1", name) from None
     if any(byte < 32 and byte != 9 for byte in sent) or 127 in sent:
         raise errors.BadRequestError(f"{name} has a control character", name)
     return name.encode(), sent
@@ -142,7 +142,7 @@ def _rfc3339(time_ms: int) -> str:
     try:
         moment = datetime.fromtimestamp(time_ms // 1000, UTC)
     except (ValueError, OverflowError, OSError):
-        raise errors.BadRequestError("expires_at_ms lies, in UTC, before 1970 or after 9999", "expires_at_ms") from None
+        raise errors.BadRequestError("expires_at_ms must be in the years 1970 to 9999 (UTC)", "expires_at_ms") from None
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03d}Z"
 
 
@@ -150,16 +150,16 @@ def _rfc3339(time_ms: int) -> str:
 
 
 def appended(request: types.AppendRequest, answer: Answer) -> types.AppendResult:
-    """Of a POST: a producer's duplicate is answered 204, as is what only closes; what is new 200 (PROTOCOL 5.2.1)."""
+    """Decode an append response. Producers get 200 for new data, 204 for a duplicate or close (PROTOCOL 5.2.1)."""
     epoch, seq = (_integer(answer.headers.get(name)) for name in ("producer-epoch", "producer-seq"))
     duplicate = answer.status == 204 and seq is not None and (bool(request.body) or not answer.closed)
-    # The reference server does not say where a duplicate ends.
+    # The reference server omits the offset for duplicates.
     at = answer.headers.get("stream-next-offset", "") if duplicate else answer.header("stream-next-offset")
     return types.AppendResult(at, answer.closed, duplicate, answer.again, epoch, seq)
 
 
 def created(answer: Answer) -> types.CreateResult:
-    """Of a PUT."""
+    """Decode a create response."""
     return types.CreateResult(
         answer.status == 200,
         answer.header("content-type"),
@@ -172,7 +172,7 @@ def created(answer: Answer) -> types.CreateResult:
 
 
 def head(answer: Answer) -> types.HeadResult:
-    """Of a HEAD."""
+    """Decode a stream's metadata."""
     return types.HeadResult(
         answer.header("content-type"),
         answer.header("stream-next-offset"),
@@ -184,7 +184,7 @@ def head(answer: Answer) -> types.HeadResult:
 
 
 def listed(answer: Answer) -> list[types.ListedStream]:
-    """Of a GET of all streams."""
+    """Decode a stream listing."""
     return [
         types.ListedStream(
             row["path"],
@@ -203,12 +203,12 @@ def _rows(answer: Answer) -> list[Any]:
     try:
         rows: list[Any] = json.loads(answer.body)["streams"]
     except (ValueError, LookupError, TypeError):
-        raise DurableStreamError("the answer is no list of streams: is this the URL of a node?") from None
+        raise DurableStreamError("the response is not a stream listing; is this the URL of a node?") from None
     return rows
 
 
 def page(offset: types.Offset, answer: Answer) -> types.Page:
-    """Of a GET, with a long-poll's 204 (PROTOCOL 5.6, 5.7)."""
+    """Decode a read response, including the 204 of a long-poll timeout (PROTOCOL 5.6, 5.7)."""
     end = answer.header("stream-next-offset")
     up_to_date = "stream-up-to-date" in answer.headers
     content_type = answer.headers.get("content-type", "")
@@ -219,22 +219,23 @@ def page(offset: types.Offset, answer: Answer) -> types.Page:
 
 
 def next_params(page: types.Page, answer: Answer) -> dict[str, str]:
-    """What to ask for behind a page (PROTOCOL 5.7); ``answer`` is where it was."""
+    """Return the query parameters of the read that follows a page (PROTOCOL 5.7)."""
     params = {"offset": page.next_offset}
     if page.up_to_date:
         params["live"] = "long-poll"
     if cursor := answer.headers.get("stream-cursor"):
-        params["cursor"] = cursor  # Else a cache may give the same empty answer again and again (PROTOCOL 10.1).
+        # Without the cursor, a cache could serve the same empty response forever (PROTOCOL 10.1).
+        params["cursor"] = cursor
     return params
 
 
 def _messages(body: bytes) -> bytes:
-    """What is between the brackets of an array."""
+    """Return the contents of a JSON array without the brackets."""
     array = body.strip()
     if not array:
         return b""
     if not (array.startswith(b"[") and array.endswith(b"]")):
-        raise DurableStreamError("the answer is no JSON array of messages: was it cut off on its way?")
+        raise DurableStreamError("the response is not a JSON array of messages; it may have been truncated")
     return array[1:-1].strip()
 
 
@@ -243,7 +244,7 @@ def _integer(value: str | None) -> int | None:
 
 
 def unix_ms(value: str | None) -> int | None:
-    """RFC 3339 as Unix milliseconds."""
+    """Convert an RFC 3339 timestamp to Unix milliseconds."""
     if value is None:
         return None
     return round(datetime.fromisoformat(value).timestamp() * 1000)
@@ -254,26 +255,26 @@ def unix_ms(value: str | None) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A request, as far as it says what its answer means."""
+    """The parts of a request that are needed to interpret an error response."""
 
     method: str
     path: str
-    """Of the URL, with its query, as it was sent."""
+    """The URL's path and query, as sent."""
     headers: Headers
 
     @property
     def changes(self) -> bool:
-        """It was to change something."""
+        """Whether the method changes state."""
         return self.method in CHANGES
 
     def has(self, name: bytes) -> bool:
-        """Whether a header was sent."""
+        """Return whether the request had this header."""
         return any(name == each for each, _ in self.headers)
 
 
 @dataclass(frozen=True, slots=True)
 class _ErrorResponse:
-    """An error's body, and what comes with it in headers."""
+    """The body fields and headers of an error response."""
 
     message: str
     field: str
@@ -315,7 +316,7 @@ _ERRORS: Mapping[str, Callable[[_ErrorResponse], DurableStreamError]] = {
     "source_not_found": lambda e: errors.ForkSourceError(e.message, "source_not_found"),
     "source_deleted": lambda e: errors.ForkSourceError(e.message, "source_deleted"),
     "offset_gone": lambda e: errors.RetentionGoneError(e.message, e.text("stream-first-offset")),
-    # Of a Yjs document (YJS-PROTOCOL 10).
+    # The equivalent code for Yjs documents (YJS-PROTOCOL 10).
     "OFFSET_EXPIRED": lambda e: errors.RetentionGoneError(e.message, e.text("stream-first-offset")),
     "overloaded": lambda e: errors.OverloadedError(e.message, e.wait_s),
     "storage_full": lambda e: errors.StorageFullError(e.message, e.wait_s),
@@ -330,7 +331,7 @@ _STATUSES: Mapping[int, str] = {
     429: "overloaded",
     507: "storage_full",
 }
-"""Of an answer that has no code, or a newer server's, whatever was asked."""
+"""The fallback code for each status, for responses whose code is missing or unknown."""
 
 
 def is_rejection(path: str, status: int) -> bool:
@@ -339,20 +340,20 @@ def is_rejection(path: str, status: int) -> bool:
 
 
 def error_of(answer: Answer, asked: Asked) -> DurableStreamError:
-    """The exception for an answer that is no success."""
+    """Return the exception for an error response."""
     code, message, field = "", "", ""
     try:
         body = json.loads(answer.body)["error"]
         code, message, field = str(body["code"]), str(body["message"]), str(body.get("field", ""))
     except (ValueError, LookupError, TypeError, RecursionError):
-        message = f"the server answered {answer.status} to {asked.method} {asked.path}{_text(answer)}"
+        message = f"the server responded {answer.status} to {asked.method} {asked.path}{_text(answer)}"
     if answer.status == 401:
         return errors.AuthenticationError(message)
     make = _ERRORS.get(code or _code(answer, asked)) or _ERRORS.get(_STATUSES.get(answer.status, ""))
     if make is None and answer.status == 403:
         return errors.PermissionDeniedError(message)
     if make is None and answer.status >= 500 and answer.status != 501:
-        # A proxy's 502, 503 or 504 may come after the server has done it.
+        # A proxy may respond with 502, 503 or 504 after the server has applied the request.
         return errors.OutcomeUnknownError(message) if asked.changes else errors.UnavailableError(message)
     if make is None:
         return DurableStreamError(message)
@@ -363,10 +364,10 @@ def error_of(answer: Answer, asked: Asked) -> DurableStreamError:
 
 
 def _code(answer: Answer, asked: Asked) -> str:
-    """What an answer without a code says: a proxy's, another server's, or one to a HEAD.
+    """Infer the error code of a response that has none: one from a proxy or another server, or to a HEAD.
 
-    PROTOCOL 4.2, 5.1 and 5.2 tell conflicts apart by headers, and where they do not, by what was asked. Empty: the
-    status says it all.
+    PROTOCOL 4.2, 5.1 and 5.2 distinguish conflicts by response headers or, failing that, by the request. Return an
+    empty string if only the status is informative.
     """
     match answer.status, asked.method:
         case 403, _ if "producer-epoch" in answer.headers:
@@ -388,7 +389,7 @@ def _code(answer: Answer, asked: Asked) -> str:
 
 
 def _text(answer: Answer) -> str:
-    """The first line of a text, if a terminal shows it as it is."""
+    """Return the first line of a plain-text body as a message suffix, if it is printable."""
     if not answer.headers.get("content-type", "").startswith("text/plain"):
         return ""
     line = answer.body[: 4 * _MAX_QUOTED_CHARS].decode(errors="replace").partition("\n")[0].strip()[:_MAX_QUOTED_CHARS]

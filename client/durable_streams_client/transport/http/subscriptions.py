@@ -15,7 +15,7 @@ _COLLECTION = f"{codec.RESERVED}subscriptions"
 
 
 class Send(Protocol):
-    """``HttpTransport._ask``."""
+    """The signature of ``HttpTransport._ask``."""
 
     async def __call__(
         self, method: str, path: str, end_s: float, headers: codec.Headers, body: bytes, *, repeats: bool
@@ -25,7 +25,7 @@ class Send(Protocol):
 
 
 class HttpSubscriptions:
-    """Implements ``SubscriptionTransport``.
+    """The HTTP implementation of ``SubscriptionTransport``.
 
     HTTP has no idempotency key, so a claim or an ack is not resent after an ambiguous failure.
     """
@@ -197,7 +197,7 @@ def _decode_error(response: codec.Answer) -> errors.DurableStreamError:
         error = json.loads(response.body)["error"]
         code, message = str(error["code"]), str(error.get("message", error["code"]))
     except (ValueError, LookupError, TypeError):
-        return errors.DurableStreamError(f"the server answered {response.status}: does it support subscriptions?")
+        return errors.DurableStreamError(f"the server responded {response.status}; does it support subscriptions?")
     rejection = errors.Rejection(code, message, error.get("current_holder"), error.get("generation"))
     match response.status:
         case 400:

@@ -1,4 +1,4 @@
-"""A cluster behind a URL: the protocol over HTTP, with httpx (the extra ``[http]``)."""
+"""The HTTP transport, built on httpx. Requires the ``[http]`` extra."""
 
 import asyncio
 import ssl
@@ -31,21 +31,21 @@ from durable_streams_client.types import (
 
 CONNECT_S = 5.0
 ATTEMPT_S = 40.0
-"""The server has so long for one request: it waits for a leader itself, and for what a long-poll waits for."""
+"""The timeout of one request. It allows for the server to wait for a leader and for a long poll."""
 CONNECTIONS = 200
 RANDOM = SystemRandom()
 
 
 @cache
 def _believed() -> ssl.SSLContext:
-    """Whom this machine believes. To read that takes a tenth of a second: once for all clients."""
+    """Return the default SSL context. Loading the CAs takes about 100 ms, so all clients share it."""
     return httpx.create_ssl_context()
 
 
 class HttpTransport:
-    """See ``Transport``.
+    """The HTTP implementation of ``Transport``.
 
-    Appends to one stream leave one after the other, since requests on several connections may overtake each other.
+    Appends to a stream are sent one at a time, because requests on different connections could be reordered.
     """
 
     def __init__(
@@ -57,23 +57,30 @@ class HttpTransport:
         client: httpx.AsyncClient | None = None,
         params: Mapping[str, str] | None = None,
     ) -> None:
-        """``url``: as of ``codec.base_of``; ``tls``: None: this machine knows whom to believe; ``client``: for tests.
+        """Configure the transport. Connections are opened on first use.
 
-        ``params``: of each request, beside the protocol's.
+        Args:
+            url: The base URL of streams. Without a path, ``/v1/stream`` is assumed.
+            token: A bearer token, or a function that provides one.
+            headers: Extra headers for every request, or a function that provides them.
+            tls: The CA and client certificate, or None for the system's CAs.
+            client: An httpx client to use instead of a new one, for tests.
+            params: Extra query parameters for every request.
 
-        Raises ValueError: a header is none.
+        Raises:
+            ValueError: A header is malformed or reserved.
         """
         self._base = codec.base_of(url)
         self._asked = partial(codec.headers_for_all, token, headers or {})
         self._always = None if callable(token) or callable(headers) else self._asked()
-        """What goes with each request, where nobody is asked for it."""
+        """The common headers, or None if a function provides them for each request."""
         self._client = client or httpx.AsyncClient(
             verify=tls.for_http() if tls is not None else _believed(),
             timeout=httpx.Timeout(ATTEMPT_S, connect=CONNECT_S),
             limits=httpx.Limits(max_connections=CONNECTIONS),
         )
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """Of the appends to each path: one is under way at a time."""
+        """One lock per path, which keeps a single append in flight."""
         self._appends: set[asyncio.Task[AppendResult]] = set()
         self._requests: set[asyncio.Task[httpx.Response]] = set()
         self._params = dict(params or {})
@@ -83,7 +90,7 @@ class HttpTransport:
     # ---------------------------------------------------------------------------------------------------------- writes
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
-        """See ``Transport``."""
+        """Start a POST, which waits for earlier appends to the same stream."""
         self._check()
         headers = codec.append_headers(request)
         turn = self._turns.get(request.path)
@@ -103,7 +110,7 @@ class HttpTransport:
                 async with asyncio.timeout(timeout_s):
                     await turn.acquire()
             except TimeoutError:
-                why = f"no answer to the append before within {timeout_s:g} s; nothing was stored"
+                why = f"no response to the previous append within {timeout_s:g} s; nothing was stored"
                 raise errors.UnavailableError(why) from None
             try:
                 begun = True
@@ -120,32 +127,32 @@ class HttpTransport:
             raise errors.ClientClosedError("the client was closed; nothing was stored") from None
 
     async def create(self, request: CreateRequest, timeout_s: float) -> CreateResult:
-        """See ``Transport``."""
+        """Send a PUT."""
         headers = codec.create_headers(request, self._base)
         return codec.created(await self._ask("PUT", request.path, _now() + timeout_s, headers, request.body))
 
     async def delete(self, path: str, timeout_s: float) -> bool:
-        """See ``Transport``; over HTTP nobody says whether the data stays: False."""
+        """Send a DELETE. Always return False, because HTTP does not report whether data is retained for forks."""
         await self._ask("DELETE", path, _now() + timeout_s, missing_is_done=True)
         return False
 
     # ----------------------------------------------------------------------------------------------------------- reads
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:
-        """See ``Transport``."""
+        """Send a HEAD."""
         return codec.head(await self._ask("HEAD", path, _now() + timeout_s))
 
     async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> list[ListedStream]:
-        """See ``Transport``."""
+        """Send a GET to the base URL."""
         params = {"prefix": prefix, "after": after, "limit": str(limit)}
         return codec.listed(await self._ask("GET", "", _now() + timeout_s, params=params))
 
     async def read(self, path: str, offset: Offset, max_bytes: int, timeout_s: float) -> Page:
-        """See ``Transport``; ``max_bytes`` is not asked for: the server has pages of its own size."""
+        """Send a GET. ``max_bytes`` is ignored, because the server chooses the page size."""
         return codec.page(offset, await self._ask("GET", path, _now() + timeout_s, params={"offset": offset}))
 
     async def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
-        """See ``Transport``: a long-poll after the other (PROTOCOL 5.7)."""
+        """Yield pages from consecutive long polls (PROTOCOL 5.7)."""
         params = {"offset": offset}
         while True:
             answer = await self._attempt("GET", path, [], b"", params, _now() + ATTEMPT_S)
@@ -169,7 +176,7 @@ class HttpTransport:
         repeats: bool = True,
         missing_is_done: bool = False,
     ) -> codec.Answer:
-        """Ask until it is answered; ``repeats``: also when nobody knows what became of the request before."""
+        """Send a request and retry it until the deadline. Only idempotent requests are resent after ambiguous failures."""
         backoff, unknown = Backoff(RANDOM.random), False
         while True:
             begun_s = _now()
@@ -177,7 +184,7 @@ class HttpTransport:
                 answer = await self._attempt(method, path, headers or [], body, params, end_s)
             except DurableStreamError as error:
                 if missing_is_done and unknown and isinstance(error, errors.StreamNotFoundError):
-                    return codec.Answer(204, {}, b"")  # By the request before.
+                    return codec.Answer(204, {}, b"")  # The earlier attempt deleted it.
                 resent, unknown = unknown, unknown or error.maybe_applied
                 may = (error.retryable and not isinstance(error, errors.StorageFullError)) or (
                     error.maybe_applied and repeats
@@ -203,7 +210,7 @@ class HttpTransport:
     ) -> codec.Answer:
         self._check()
         more = self._asked() if self._always is None else self._always
-        if any(name == b"authorization" for name, _ in headers):  # A worker shows what came with his work.
+        if any(name == b"authorization" for name, _ in headers):  # A worker's lease token replaces the client's token.
             more = [each for each in more if each[0] != b"authorization"]
         url = f"{self._base}/{codec.quote_path(path)}" if path else self._base
         left_s = max(min(ATTEMPT_S, end_s - _now()), 0.001)
@@ -223,16 +230,16 @@ class HttpTransport:
             response = await request
         except asyncio.CancelledError:
             if not self._closed:
-                raise  # Whoever waits for it was called off.
+                raise  # The caller was cancelled.
             if method in CHANGES:
                 raise errors.OutcomeUnknownError("the client was closed; it may or may not have happened") from None
             raise errors.ClientClosedError("this client was closed") from None
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout) as error:
-            raise errors.UnavailableError(f"{self._base} cannot be reached: {_words(error)}") from None
+            raise errors.UnavailableError(f"cannot connect to {self._base}: {_words(error)}") from None
         except httpx.TransportError as error:
             if method in ("GET", "HEAD"):
-                raise errors.UnavailableError(f"{self._base} did not answer: {_words(error)}") from None
-            why = f"{self._base} did not answer: {_words(error)}; it may or may not have happened"
+                raise errors.UnavailableError(f"no response from {self._base}: {_words(error)}") from None
+            why = f"no response from {self._base}: {_words(error)}; it may or may not have happened"
             raise errors.OutcomeUnknownError(why) from None
         answer = codec.Answer(response.status_code, response.headers, response.content)
         if response.status_code >= 300 and not codec.is_rejection(path, response.status_code):
@@ -245,7 +252,7 @@ class HttpTransport:
             raise errors.ClientClosedError("this client was closed")
 
     async def aclose(self) -> None:
-        """See ``Transport``."""
+        """Cancel all requests and close the connection pool."""
         self._closed = True
         waiting = [*self._appends, *self._requests]
         for task in waiting:
@@ -256,9 +263,9 @@ class HttpTransport:
 
 
 def _at_last(error: DurableStreamError, *, unknown: bool, changes: bool) -> DurableStreamError:
-    """What is told when it is not tried again: one attempt of several may have done it."""
+    """Return the error to raise after the last attempt, given that an earlier one may have taken effect."""
     if changes and unknown and (error.retryable or isinstance(error, errors.ClientClosedError)):
-        return errors.OutcomeUnknownError(f"{error}; an attempt before may have done it")
+        return errors.OutcomeUnknownError(f"{error}; an earlier attempt may have taken effect")
     return error
 
 

@@ -1,4 +1,4 @@
-"""Over gRPC, a token that is missing, not believed, or allows too little. (Over HTTP: ``test_http``.)"""
+"""Authentication and authorization failures over gRPC."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -13,7 +13,7 @@ from durable_streams_proto.v1.streams_pb2_grpc import StreamsServicer, add_Strea
 
 
 class Doorkeeper(StreamsServicer):
-    """Lets nobody in."""
+    """A server that rejects every call with a fixed status."""
 
     def __init__(self, code: grpc.StatusCode) -> None:
         self.code = code
@@ -23,7 +23,7 @@ class Doorkeeper(StreamsServicer):
         self.tokens.add(dict(context.invocation_metadata() or ()).get("authorization"))
         await context.abort(self.code, "this token is not known")
 
-    Head = List = Read = Follow = Write = Nodes = _refuse  # type: ignore[assignment]
+    Head = List = Read = Follow = Write = WatchTopology = _refuse  # type: ignore[assignment]
 
 
 CALLS: dict[str, Callable[[Client], Awaitable[object]]] = {

@@ -1,4 +1,4 @@
-"""A client that was told of one node of a cluster knows the others soon, and outlives the one."""
+"""A client with a single seed discovers the other nodes and survives the loss of the seed."""
 
 import asyncio
 import random
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.integration
 
 async def until_it_knows(transport: GrpcTransport, leader: str) -> None:
     async with asyncio.timeout(20):
-        while transport._routes.leader != leader:  # noqa: ASYNC110  # nothing tells of it
+        while transport._routes.leader != leader:  # noqa: ASYNC110  # There is no event to wait for.
             await asyncio.sleep(0.01)
 
 

@@ -1,4 +1,4 @@
-"""What nodes tell of each other: whom a client believes, and where it writes."""
+"""Node discovery, identity probes and leader routing."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -26,7 +26,7 @@ def told(by: str, leader: str = "", cluster: str = "c-1", **targets: str) -> pb.
 
 
 class Call:
-    """One call of Nodes."""
+    """One fake ``WatchTopology`` call."""
 
     def __init__(self, target: str) -> None:
         self.target = target
@@ -36,7 +36,7 @@ class Call:
     async def read(self) -> Any:
         found = await self.says.get()
         if isinstance(found, grpc.StatusCode):
-            raise AioRpcError(found, Metadata(), Metadata(), "as the test says")
+            raise AioRpcError(found, Metadata(), Metadata(), "injected failure")
         return found
 
     def __aiter__(self) -> "Call":
@@ -50,7 +50,7 @@ class Call:
 
 
 class World:
-    """What is at each target: what it says first, when somebody asks there."""
+    """Discovery against fake nodes. ``first`` holds each target's first response."""
 
     def __init__(self, *named: str) -> None:
         self.first: dict[str, pb.TopologyResponse | grpc.StatusCode] = {}
@@ -76,7 +76,7 @@ class World:
         return [call.target for call in self.calls]
 
     async def begin(self) -> Call:
-        """The call that goes on and on."""
+        """Start discovery, and return its long-lived watch call."""
         self.discovery.start()
         self.discovery.start()
         await asyncio.sleep(DISCOVERY_DELAY_S)
@@ -106,14 +106,14 @@ def test_nodes_that_are_told_are_asked_who_they_are_and_then_used() -> None:
         assert world.asked == ["db:1"]
         call.says.put_nowait(told("n1", "n2", **THREE))
         await settle()
-        # n1 is reached by the name that the user gave, and by no other.
+        # n1 is reached only through the seed address.
         assert sorted(world.asked[1:]) == ["10.0.0.2:1", "10.0.0.3:1"]
         assert world.leaders == ["10.0.0.2:1"]
         assert world.routes.choose_for_writes(0) == "10.0.0.2:1"
         assert world.routes.choose(0) == "db:1"
         world.routes.failed("db:1", 0)
         assert world.routes.choose(0) in ("10.0.0.2:1", "10.0.0.3:1")
-        # The leader changes: nobody is asked anew.
+        # A leader change triggers no new probes.
         call.says.put_nowait(told("n1", "n1", **THREE))
         await settle()
         assert world.leaders == ["10.0.0.2:1", "db:1"]
@@ -135,8 +135,8 @@ def test_who_is_another_one_here_than_was_told_is_not_used() -> None:
         assert sorted(world.asked[1:]) == ["10.0.0.2:1", "10.0.0.3:1"]
         assert world.leaders == []
         world.routes.failed("db:1", 0)
-        assert world.routes.choose(0.1) == "db:1", "there is no other"
-        # It is asked again, after a while, for that may have been in the midst of a change.
+        assert world.routes.choose(0.1) == "db:1", "no other target may have been added"
+        # The target is probed again later, because the mismatch may have been caught during a change.
         world.first[THREE["n2"]] = told("n2", "n2", **THREE)
         await asyncio.sleep(PROBE_INTERVAL_S)
         call.says.put_nowait(told("n1", "n3", **THREE))
@@ -169,7 +169,8 @@ def test_those_that_were_named_come_before_what_they_call_themselves() -> None:
         world.first[THREE["n3"]] = told("n3", "n3", **THREE)
         call.says.put_nowait(told("n1", "n3", **THREE))
         await settle()
-        # b is asked; then nobody is left but n3, whom nobody named. One that does not answer holds nothing up.
+        # The other seeds are probed first, then n3, which is not a seed. A dead seed delays this only until its probe
+        # times out.
         assert world.asked == ["a:1", "b:1", "down:1"]
         await asyncio.sleep(PROBE_TIMEOUT_S)
         await settle()

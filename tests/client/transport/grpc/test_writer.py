@@ -1,4 +1,4 @@
-"""Writes on one call after the other: what goes out again when one breaks, and in which order."""
+"""The gRPC writer: batching, and which requests are resent, in which order, when a stream breaks."""
 
 import asyncio
 
@@ -100,13 +100,13 @@ def test_it_is_told_that_a_batch_was_sent_before() -> None:
         (await nodes.next_call()).refuse(b"3", pb.Error.PRODUCER_FENCED, epoch=7)
         with pytest.raises(e.ProducerFencedError) as told:
             await fenced
-        assert (told.value.resent, told.value.maybe_applied) == (True, True), "stored by the first sending, perhaps"
+        assert (told.value.resent, told.value.maybe_applied) == (True, True), "the first attempt may have committed"
 
     play(script)
 
 
 def test_of_a_create_that_was_sent_twice_nobody_knows_who_made_the_stream() -> None:
-    """It was said to have made it: what it brought was nowhere, if somebody else had."""
+    """Regression: the client reported creating the stream, although another client had and its body was not stored."""
 
     async def script(nodes: Nodes) -> None:
         made = nodes.writer.send(CreateRequest("t", "text/plain", body=b"mine"), 30)
@@ -148,7 +148,7 @@ def test_a_node_that_does_not_serve_is_left_once_it_has_answered_what_it_was_giv
         call.store(b"2")
         await second
         elsewhere = await nodes.next_call()
-        await asyncio.sleep(1)  # The first waits for a moment before it is sent again.
+        await asyncio.sleep(1)  # The first request is resent after a backoff.
         assert (elsewhere.node, elsewhere.bodies) == ("b", [b"1", b"3"])
         for body in (b"1", b"3"):
             elsewhere.store(body)
@@ -182,9 +182,9 @@ def test_time_is_up_with_nothing_sent_or_nobody_knows() -> None:
         nodes.calls[0].break_off()
         await settle()
         never = nodes.send(b"2", timeout_s=9)
-        with pytest.raises(e.OutcomeUnknownError, match=r"no answer within 1 s: .*; it may or may not have happened"):
+        with pytest.raises(e.OutcomeUnknownError, match=r"no response within 1 s: .*; it may or may not have happened"):
             await sent
-        with pytest.raises(e.UnavailableError, match=r"no answer within 9 s: .*no connection within .*; nothing was"):
+        with pytest.raises(e.UnavailableError, match=r"no response within 9 s: .*no connection within .*; nothing was"):
             await never
         tried = [call.node for call in nodes.calls]
         assert tried[:3] == ["a", "b", "c"]
@@ -328,7 +328,7 @@ def test_a_node_that_refuses_at_once_is_not_asked_in_a_loop() -> None:
 def test_a_node_that_says_nothing_is_left() -> None:
     async def script(nodes: Nodes) -> None:
         for number in range(3):
-            with pytest.raises(e.OutcomeUnknownError, match="the node that was asked does not answer"):
+            with pytest.raises(e.OutcomeUnknownError, match="the node is unresponsive"):
                 await nodes.send(b"%d" % number, 0, timeout_s=30)
         assert len({call.node for call in nodes.calls}) > 1
 
@@ -350,7 +350,7 @@ def test_a_node_that_does_not_serve_is_left_though_it_answers_no_more() -> None:
 
 
 def test_one_that_waits_briefly_ends_nothing_for_the_others() -> None:
-    """The node may be waiting for an election; and of plain appends nobody would know what became of them."""
+    """The node may be waiting for an election, and abandoning it would leave plain appends with unknown outcomes."""
 
     async def script(nodes: Nodes) -> None:
         patient = nodes.send(b"1")
@@ -375,7 +375,7 @@ def test_a_node_that_says_nothing_is_left_though_nobody_waits_long() -> None:
 
 
 def test_a_token_that_cannot_be_had_for_a_while_is_asked_for_again() -> None:
-    """One exception of the user's function ended all writes of the client, for good."""
+    """Regression: one exception from the token provider permanently stopped all writes."""
 
     async def script(nodes: Nodes) -> None:
         tries = 0
@@ -394,14 +394,14 @@ def test_a_token_that_cannot_be_had_for_a_while_is_asked_for_again() -> None:
         tries = -1000
         nodes.calls[-1].end()
         await settle()
-        with pytest.raises(e.UnavailableError, match="there is no token: OSError: the file is being replaced"):
+        with pytest.raises(e.UnavailableError, match="the token provider failed: OSError: the file is being replaced"):
             await nodes.send(b"2", timeout_s=2)
 
     play(script)
 
 
 def test_a_path_that_no_server_takes_is_told_at_once_and_harms_no_other() -> None:
-    """The message that it was in was too large, and ended the call for all, again and again."""
+    """Regression: the oversized message failed the stream for all requests, on every retry."""
 
     async def script(nodes: Nodes) -> None:
         with pytest.raises(e.BadRequestError, match="path is longer than"):

@@ -1,4 +1,4 @@
-"""Writes that a node refuses for a moment: when they go out again, and what waits for them meanwhile."""
+"""The gRPC writer under backpressure: retry delays and ordering."""
 
 import asyncio
 
@@ -33,7 +33,7 @@ def test_what_was_refused_for_a_moment_is_sent_again_after_that() -> None:
 
 
 def test_what_makes_room_does_not_wait_for_what_wants_some() -> None:
-    """An owner may store no more: for a minute, no client of his wrote anything, nor deleted."""
+    """Regression: once an owner exceeded its quota, its client sent nothing for a minute, not even deletes."""
 
     async def script(nodes: Nodes) -> None:
         full = nodes.send(b"1")

@@ -1,4 +1,4 @@
-"""Where a writer goes on, and what it tells at once."""
+"""The gRPC writer's leader switching and fail-fast behaviour."""
 
 import asyncio
 
@@ -20,11 +20,11 @@ def test_it_goes_on_at_the_leader_once_what_was_sent_is_answered() -> None:
         nodes.writer.lead("b")
         second = nodes.send(b"2")
         await settle()
-        assert (old.bodies, len(nodes.calls)) == ([b"1"], 1), "nothing more goes there, and nothing elsewhere yet"
+        assert (old.bodies, len(nodes.calls)) == ([b"1"], 1), "nothing may be sent while the old stream drains"
         old.store(b"1")
         assert not (await first).resent
         await settle()
-        assert [call.node for call in nodes.calls] == ["a", "b"], "at once: nothing was wrong"
+        assert [call.node for call in nodes.calls] == ["a", "b"], "a planned switch must not back off"
         nodes.calls[1].store(b"2")
         assert not (await second).resent
         nodes.writer.lead("b")
@@ -32,7 +32,7 @@ def test_it_goes_on_at_the_leader_once_what_was_sent_is_answered() -> None:
         await settle()
         nodes.calls[1].store(b"3")
         await third
-        assert nodes.routes.choose(0) == "a", "it did not fail"
+        assert nodes.routes.choose(0) == "a", "the old node must not count as failed"
 
     play(script)
 
@@ -54,9 +54,9 @@ def test_what_certainly_did_not_happen_is_not_made_unknown_by_an_attempt_that_ca
     async def script(nodes: Nodes) -> None:
         waits = [nodes.send(body, timeout_s=30) for body in (b"1", b"2")]
         await settle()
-        nodes.calls[0].refuse(b"1", pb.Error.UNAVAILABLE)  # At once: another node may know better.
+        nodes.calls[0].refuse(b"1", pb.Error.UNAVAILABLE)  # A fast rejection is retried on another node.
         await asyncio.sleep(15.1)
-        nodes.calls[0].refuse(b"2", pb.Error.UNAVAILABLE)  # There is no leader, and will there be one in time?
+        nodes.calls[0].refuse(b"2", pb.Error.UNAVAILABLE)  # A slow one is not, because the retry could time out.
         with pytest.raises(e.UnavailableError) as refused:
             await waits[1]
         assert not refused.value.maybe_applied

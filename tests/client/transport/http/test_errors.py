@@ -1,4 +1,4 @@
-"""Over HTTP, an answer that is no success and has no code: a proxy's, another server's, or one to a HEAD."""
+"""Decoding of HTTP errors without a code, which come from proxies, other servers and HEAD requests."""
 
 from typing import Any
 
@@ -57,7 +57,7 @@ def test_the_status_its_headers_and_what_was_asked_say_what_it_is(
 
 def test_it_says_what_was_asked_and_the_first_line_of_a_text() -> None:
     text = {"content-type": "text/plain; charset=utf-8"}
-    asked = "the server answered 404 to GET /v1/stream/a%20b?offset=-1"
+    asked = "the server responded 404 to GET /v1/stream/a%20b?offset=-1"
     for headers, body, says in (
         (text, b"Stream not found\nat all", f"{asked}: Stream not found"),
         (text, b"x" * 900, f"{asked}: {'x' * 200}"),

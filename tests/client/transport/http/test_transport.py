@@ -1,4 +1,4 @@
-"""What only HTTP can do to a client: proxies, other servers, and requests that overtake each other."""
+"""HTTP-specific behaviour: proxies, other servers, headers and request ordering."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -33,7 +33,7 @@ def play(script: Callable[[], Awaitable[None]]) -> None:
 
 @pytest.mark.parametrize("status", [500, 502, 503, 504])
 def test_what_a_proxy_says_leaves_open_whether_it_was_done(status: int) -> None:
-    """It may have given the request on, and lost the answer: a plain append is not sent again."""
+    """The proxy may have forwarded the request and lost the response, so a plain append must not be resent."""
 
     async def script() -> None:
         asked: list[str] = []
@@ -51,7 +51,7 @@ def test_what_a_proxy_says_leaves_open_whether_it_was_done(status: int) -> None:
                 await stream.read(timeout_s=0.2)
             with pytest.raises(e.OutcomeUnknownError):
                 await stream.close(timeout_s=0.2)
-            assert asked.count("POST") > 2, "a close may happen twice"
+            assert asked.count("POST") > 2, "a close is idempotent and must be retried"
 
     play(script)
 
@@ -87,13 +87,13 @@ def test_a_server_of_something_else_is_told() -> None:
         async with client(page) as found:
             stream = found.stream("s", content_type="text/plain")
             for call in (stream.append("x"), stream.create(), stream.head(), stream.read()):
-                with pytest.raises(e.DurableStreamError, match="is this the URL of a server of streams"):
+                with pytest.raises(e.DurableStreamError, match="is this the URL of a Durable Streams server"):
                     await call
             with pytest.raises(e.DurableStreamError, match="is this the URL of a node"):
                 [each async for each in found.list()]
             producer = stream.producer()
             await producer.append("x")
-            with pytest.raises(e.DurableStreamError, match="is this the URL of a server of streams"):
+            with pytest.raises(e.DurableStreamError, match="is this the URL of a Durable Streams server"):
                 await producer.flush()
 
     play(script)
@@ -128,7 +128,7 @@ def test_a_header_takes_what_it_takes() -> None:
             for wrong in ("\n", b"\x00"):
                 with pytest.raises(e.BadRequestError, match="stream-seq has"):
                     await stream.append("x", stream_seq=wrong)
-            with pytest.raises(e.BadRequestError, match="expires_at_ms lies"):
+            with pytest.raises(e.BadRequestError, match="expires_at_ms must be in the years"):
                 await stream.create(expires_at_ms=10**18)
             assert len(seen) == 1
 
@@ -144,7 +144,7 @@ def test_appends_to_one_stream_leave_one_after_the_other() -> None:
             under_way.append(str(request.url))
             order.append(request.content)
             await asyncio.sleep(0)
-            assert len(set(under_way)) == len(under_way), "two at a time"
+            assert len(set(under_way)) == len(under_way), "two appends to one stream are in flight"
             under_way.remove(str(request.url))
             return STORED
 
@@ -241,7 +241,7 @@ def test_a_stream_that_is_found_when_it_is_made_again_may_be_of_others() -> None
 
 
 def test_a_duplicate_of_a_producer_may_have_no_offset() -> None:
-    """The reference server's has none: what was sent again is stored all the same."""
+    """The reference server omits the offset for duplicates, but the batch is committed nonetheless."""
 
     async def script() -> None:
         answers = [
@@ -267,7 +267,7 @@ def test_a_duplicate_of_a_producer_may_have_no_offset() -> None:
 
 
 def test_a_follower_gives_the_cursor_back_that_it_was_given() -> None:
-    """A cache between the two tells its requests apart by it, and would else answer with what it has for ever."""
+    """A cache distinguishes polls by their cursor, and would otherwise serve the same response forever."""
 
     async def script() -> None:
         asked: list[dict[str, str]] = []
@@ -295,7 +295,7 @@ def test_a_follower_gives_the_cursor_back_that_it_was_given() -> None:
 
 @pytest.mark.parametrize("body", ["[12,34", "12,34]", "<html>", "["])
 def test_messages_that_were_cut_off_are_told(body: str) -> None:
-    """Even if what is left of them is JSON: the last of ``[12,34`` is not 3."""
+    """A truncated body must fail even if its contents parse: ``[12,34`` must not yield 12 and 3."""
 
     async def script() -> None:
         async def server(request: httpx.Request) -> httpx.Response:
@@ -303,7 +303,7 @@ def test_messages_that_were_cut_off_are_told(body: str) -> None:
             return httpx.Response(200, headers=headers, text=body)
 
         async with client(server) as found:
-            with pytest.raises(e.DurableStreamError, match="no JSON array of messages: was it cut off"):
+            with pytest.raises(e.DurableStreamError, match="not a JSON array of messages; it may have been truncated"):
                 await found.stream("s").read()
 
     play(script)
@@ -359,19 +359,19 @@ def test_headers_of_the_user_go_with_each_request_and_may_change() -> None:
         async with client_of(transport) as found:
             await found.stream("s").head()
             await found.stream("s").read()
-        assert seen == [(f"Bearer {number}", "k") for number in range(3)], "also of what is sent again"
+        assert seen == [(f"Bearer {number}", "k") for number in range(3)], "retries must get fresh headers too"
 
     play(script)
 
 
 def test_headers_that_are_none_are_told() -> None:
     for name, value in (("a b", "x"), ("", "x"), ("x", "\n"), ("x", " y"), ("x", "\u20ac")):
-        with pytest.raises(ValueError, match="is no header, or has a value that none has"):
+        with pytest.raises(ValueError, match="has an invalid name or value"):
             Client("http://x", headers={name: value})
     for name in ("Content-Type", "producer-id", "Stream-Seq"):
-        with pytest.raises(ValueError, match="is a header that the client sets itself"):
+        with pytest.raises(ValueError, match="is reserved: the client sets it"):
             Client("http://x", headers={name: "x"})
-    with pytest.raises(ValueError, match="headers are of HTTP"):
+    with pytest.raises(ValueError, match="headers require an HTTP target"):
         Client("x:1", headers={"x-key": "k"})
 
     async def script() -> None:
