@@ -116,13 +116,13 @@ class StreamExistsError(DurableStreamError):
         self.field = field
 
 
-class _AtOffset(DurableStreamError):
+class _OffsetError(DurableStreamError):
     def __init__(self, message: str, offset: str = "") -> None:
         super().__init__(message)
         self.offset = offset
 
 
-class StreamClosedError(_AtOffset):
+class StreamClosedError(_OffsetError):
     """The stream accepts no more appends. ``offset`` is its final offset."""
 
     code = "stream_closed"
@@ -148,7 +148,7 @@ class SeqConflictError(DurableStreamError):
         self.last = last
 
 
-class OffsetMismatchError(_AtOffset):
+class OffsetMismatchError(_OffsetError):
     """``if_match`` differs from the stream's tail, which is ``offset``."""
 
     code = "offset_mismatch"
@@ -207,7 +207,7 @@ class ForkSourceError(DurableStreamError):
         self.code = code
 
 
-class RetentionGoneError(_AtOffset):
+class RetentionGoneError(_OffsetError):
     """The offset is no longer retained or belongs to another stream. Retained data starts at ``offset``."""
 
     code = "offset_gone"

@@ -1,4 +1,4 @@
-"""The blocking API, for programs without an event loop.
+"""The blocking API, for applications without an event loop.
 
 ::
 
@@ -802,6 +802,7 @@ class Subscription:
 
         Returns:
             The subscription's configuration and current state.
+
         Raises:
             SubscriptionExistsError: A subscription with this name has a different configuration.
             BadRequestError: An argument is invalid, or the server's ``webhooks.allow`` does not permit the URL.

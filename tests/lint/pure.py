@@ -46,8 +46,11 @@ PURE_DEFINITIONS = {
     f"{CLIENT}.cli.bench": "as_text as_json",
     f"{CLIENT}.cli.import_export": "default_format exported Importer",
     f"{CLIENT}.cli.output": "printable table",
-    f"{CLIENT}.streams.producer": "ProducerLimits Accumulator",
-    f"{CLIENT}.transport.grpc.codec": "create append write written created head listed page decode_error",
+    f"{CLIENT}.streams.producer": "ProducerConfig Accumulator",
+    f"{CLIENT}.transport.grpc.codec": (
+        "encode_create encode_append encode_write decode_write decode_create decode_head decode_list decode_page "
+        "decode_error"
+    ),
     f"{CLIENT}.transport.grpc.routing": "Routes",
     f"{CLIENT}.transport.grpc.writer": "current_traceparent",
 }

@@ -51,6 +51,7 @@ class Subscription:
 
         Returns:
             The subscription's configuration and current state.
+
         Raises:
             SubscriptionExistsError: A subscription with this name has a different configuration.
             BadRequestError: An argument is invalid, or the server's ``webhooks.allow`` does not permit the URL.

@@ -85,7 +85,7 @@ class NodeProcess:
     def _begin(self) -> None:
         # -P keeps the current directory off sys.path, so that the user's files cannot shadow our modules.
         command = [sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", "serve", *self._arguments]
-        # These variables are meant for the programs under test, not for this node.
+        # These variables are meant for the code under test, not for this node.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("DURABLE_STREAMS_")}
         self._log = tempfile.TemporaryFile()  # noqa: SIM115  # Closed when the node stops.
         self._child = subprocess.Popen(  # noqa: S603

@@ -1,4 +1,4 @@
-"""Pytest fixtures for programs that use streams. Pytest discovers them when this package is installed.
+"""Pytest fixtures for applications that use streams. Pytest discovers them when this package is installed.
 
 No node starts, and the server is not imported, until a test requests a fixture.
 """

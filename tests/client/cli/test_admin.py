@@ -164,7 +164,7 @@ def test_without_a_leader_it_asks_again(monkeypatch: pytest.MonkeyPatch, capsys:
             MemberChangeResponse(result=MemberChangeResponse.UNKNOWN, message="timed out"),
             "error: outcome unknown: timed out. Next step: check the result with durable-streams admin members\n",
         ),
-        (grpc.StatusCode.INVALID_ARGUMENT, "error: invalid request: as the test says\n"),
+        (grpc.StatusCode.INVALID_ARGUMENT, "error: invalid request: injected failure\n"),
         (grpc.StatusCode.INTERNAL, "error: outcome unknown: "),
         (grpc.StatusCode.UNIMPLEMENTED, "error: no node is available: "),
     ],

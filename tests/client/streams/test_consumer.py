@@ -204,7 +204,7 @@ def test_messages_come_one_by_one() -> None:
         ]
         assert [each async for each in following(fake).iter_json()] == [1, {"a": 2}, 3]
         fake.pages = [[page(b"x", "-1", "1", closed=True)]]
-        with pytest.raises(ValueError, match="text/plain has no JSON messages"):
+        with pytest.raises(ValueError, match="cannot decode JSON messages from a text/plain stream"):
             await anext(following(fake).iter_json())
 
     simulate(main)

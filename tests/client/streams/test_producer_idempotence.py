@@ -64,10 +64,10 @@ class Server:
         return True
 
 
-@pytest.mark.parametrize("seed", range(200))
-def test_each_record_is_stored_once_and_in_order_or_it_is_told(seed: int) -> None:
+@pytest.mark.parametrize("case", range(200))
+def test_each_record_is_stored_once_and_in_order_or_it_is_told(case: int) -> None:
     async def main() -> None:
-        chance, fake = Random(seed), FakeTransport()
+        chance, fake = Random(case), FakeTransport()
         before = chance.choice([-1, -1, 0, 3])
         server = Server(fake, chance, 0, before)
         fresh = before < 0 and chance.random() < 0.5

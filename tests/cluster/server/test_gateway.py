@@ -143,7 +143,7 @@ def test_without_a_cluster_it_says_so_and_refuses(monkeypatch: pytest.MonkeyPatc
             for path in ("/v1/stream/s", "/v1/stream/s?offset=-1&live=sse", "/v1/stream/s?offset=now&live=long-poll"):
                 answer = await one.get(path)
                 assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")
-                assert "no node answers; the last one asked was node:1" in answer.json()["error"]["message"]
+                assert "no node responded; last tried node:1" in answer.json()["error"]["message"]
             await until(lambda: "nothing is served yet" in caplog.text)
             assert one.ready == []
             _, said = await one.readiness()

@@ -176,7 +176,7 @@ class HttpTransport:
         repeats: bool = True,
         missing_is_done: bool = False,
     ) -> codec.Answer:
-        """Send a request and retry it until the deadline. Only idempotent requests are resent after ambiguous failures."""
+        """Send a request and retry until the deadline. After an ambiguous failure, retry only if idempotent."""
         backoff, unknown = Backoff(RANDOM.random), False
         while True:
             begun_s = _now()

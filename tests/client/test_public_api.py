@@ -1,0 +1,100 @@
+"""The SDK's public surface: exports, signatures and reference documentation."""
+
+import ast
+import inspect
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import durable_streams_client as sdk
+from durable_streams_client import sync, testing, tokens
+from durable_streams_client.subscriptions import webhooks
+
+OPTIONAL_DEPENDENCIES = ("httpx", "cryptography", "pycrdt", "pydantic", "msgspec", "starlette", "pytest")
+BLOCKING_CLASSES = [name for name in sync.__all__ if getattr(sync, name).__module__ == sync.__name__]
+ASYNC_ONLY = (sdk.Worker.run, sdk.Follower.save, sdk.Stream.known_type)
+"""Methods of the asyncio API that have no blocking counterpart."""
+
+
+def public_methods(cls: type) -> dict[str, Callable[..., Any]]:
+    return {name: value for name, value in vars(cls).items() if inspect.isfunction(value) and not name.startswith("_")}
+
+
+def public_functions() -> list[Callable[..., Any]]:
+    exported = [getattr(module, name) for module in (sdk, sync, webhooks) for name in module.__all__]
+    classes = [value for value in exported if inspect.isclass(value) and not issubclass(value, Exception)]
+    constructed_by_users = (sdk.Client, sync.Client, sdk.FileOffsetStore, webhooks.WebhookReceiver)
+    return [
+        *(method for cls in classes for method in public_methods(cls).values()),
+        *(vars(cls)["__init__"] for cls in constructed_by_users),
+        tokens.mint,
+        tokens.signing_key,
+        testing.running_node,
+    ]
+
+
+def parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
+    return [parameter for parameter in inspect.signature(function).parameters.values() if parameter.name != "self"]
+
+
+def docstring_section(function: Callable[..., Any], title: str) -> dict[str, str]:
+    """Return the ``name: description`` entries of a Google-style section."""
+    section = re.search(rf"^{title}:\n((?:    .*\n)+)", f"{inspect.getdoc(function)}\n", re.MULTILINE)
+    entries = re.findall(r"^    (\w[\w., ]*): (.*(?:\n        .*)*)", section[1] if section else "", re.MULTILINE)
+    return dict(entries)
+
+
+@pytest.mark.parametrize("function", public_functions(), ids=lambda value: f"{value.__module__}.{value.__qualname__}")
+def test_public_function_is_typed_and_documented(function: Callable[..., Any]) -> None:
+    docstring = inspect.getdoc(function)
+    assert docstring
+    arguments = docstring_section(function, "Args")
+    assert list(arguments) == [parameter.name for parameter in parameters(function)]
+    for parameter in parameters(function):
+        assert parameter.kind is not parameter.VAR_KEYWORD
+        assert parameter.annotation is not parameter.empty
+        for suffix, unit in (("_s", "seconds"), ("_ms", "milliseconds")):
+            if parameter.name.endswith(suffix):
+                assert unit in arguments[parameter.name]
+    if inspect.signature(function).return_annotation is not None:
+        assert re.search(r"^(Returns|Yields):$", docstring, re.MULTILINE)
+    if "timeout_s" in arguments:
+        assert docstring_section(function, "Raises"), "a request must document its errors"
+
+
+@pytest.mark.parametrize("class_name", BLOCKING_CLASSES)
+def test_blocking_api_mirrors_asyncio_api(class_name: str) -> None:
+    blocking = public_methods(getattr(sync, class_name))
+    asynchronous = {
+        "close" if name == "aclose" else name: method
+        for name, method in public_methods(getattr(sdk, class_name)).items()
+        if method not in ASYNC_ONLY
+    }
+    assert blocking.keys() == asynchronous.keys()
+    for name, method in blocking.items():
+        assert parameters(method) == parameters(asynchronous[name]), name
+        assert inspect.getdoc(method) == inspect.getdoc(asynchronous[name]), name
+
+
+def test_every_exception_is_exported() -> None:
+    defined = {
+        node.name
+        for path in Path(sdk.__file__).parent.rglob("*.py")
+        for node in ast.parse(path.read_text()).body
+        if isinstance(node, ast.ClassDef)
+        and not node.name.startswith("_")
+        and any(ast.unparse(base).endswith(("Error", "Exception")) for base in node.bases)
+    }
+    assert "OutcomeUnknownError" in defined
+    assert defined - set(sdk.__all__) == set()
+
+
+@pytest.mark.integration
+def test_top_package_imports_no_optional_dependency() -> None:
+    script = f"import sys; sys.modules.update(dict.fromkeys({OPTIONAL_DEPENDENCIES})); from {sdk.__name__} import *"
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)
