@@ -55,7 +55,7 @@ def test_from_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert judged(token, 3500).grants.texts == ("read:chats/42", "delete:x")
     monkeypatch.setenv("DURABLE_STREAMS_AUTH_FILE", str(tmp_path / "other.toml"))
     for words, why in (
-        (["--read", "a"], "other.toml: No such file or directory: name the cluster's auth-file with --auth-file"),
+        (["--read", "a"], "other.toml: No such file or directory: pass the cluster's auth file with --auth-file"),
         (["--auth-file", str(file), "--read", "a", "--ttl", "soon"], "is not a valid duration"),
         (["--auth-file", str(file)], "a token requires at least one scope"),
     ):

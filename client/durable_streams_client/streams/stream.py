@@ -223,7 +223,7 @@ class Stream:
         offset: Offset | None = None,
         *,
         max_bytes: int = 0,
-        store: "OffsetStore | None" = None,
+        store: OffsetStore | None = None,
         name: str = "",
         patience_s: float | None = None,
     ) -> "Follower":
