@@ -65,7 +65,7 @@ class Diagnosis(NamedTuple):
 
 
 class Copied:
-    """A checkpoint of one node's store that is ready for download. :meth:`Admin.copy` creates it.
+    """A checkpoint of a node's store that is ready for download. :meth:`Admin.copy` creates it.
 
     Attributes:
         manifest: The origin of the checkpoint and the list of its files.
@@ -203,7 +203,7 @@ class Admin:
 
     @asynccontextmanager
     async def copy(self) -> AsyncIterator["Copied"]:
-        """Create a checkpoint of one node's store, as the source of a backup.
+        """Create a checkpoint of a node's store, as the source of a backup.
 
         The checkpoint is consistent and contains every write acknowledged before this call. Each target gets the
         client's timeout, but at least 60 seconds, to create it.

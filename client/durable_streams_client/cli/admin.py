@@ -49,8 +49,8 @@ auth-file have an owner. The limits in that file (streams, stored-bytes) apply t
 """
 _PROMOTE = "Promote a learner that has caught up to voter. This is automatic unless it was added with --learner."
 _REMOVE = """\
-Remove a member permanently, then stop its process. Its data directory cannot rejoin, but the node can join again with
-an empty one. If the member is the leader, another node takes over. A reachable majority of voters must remain.
+Remove a member permanently. Stop its process afterwards. Its data directory cannot rejoin, but the node can join again
+with an empty one. If the member is the leader, another node takes over. A reachable majority of voters must remain.
 """
 _DOCTOR = """\
 Write a support bundle: the cluster status and, for every reachable node, its settings, health checks, metrics, recent

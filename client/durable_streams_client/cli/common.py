@@ -63,7 +63,7 @@ def add_connection_options(
     )
     parser.add_argument(
         "--token",
-        help=f"bearer token (default {TOKEN_ENV}; for a local node, else one signed with the key in {AUTH_FILE_ENV})",
+        help=f"bearer token (default {TOKEN_ENV}; if unset and the node is local, minted from {AUTH_FILE_ENV})",
     )
     parser.add_argument(
         "--ca",

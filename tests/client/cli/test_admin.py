@@ -6,6 +6,7 @@ import socket
 import grpc
 import pytest
 
+from durable_streams_client.admin import client as admin_client
 from durable_streams_client.cli import main as command
 from durable_streams_proto.v1.admin_pb2 import OwnerUsage
 from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeRequest, MemberChangeResponse
@@ -141,7 +142,7 @@ def test_a_change(
 
 
 def test_without_a_leader_it_asks_again(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr("durable_streams_client.admin.client.AGAIN_S", 0.01)
+    monkeypatch.setattr(admin_client, "AGAIN_S", 0.01)
     leaderless = MemberChangeResponse(result=NO_LEADER, message="no known leader")
     one = Node(leaderless)
     two = Node(leaderless, MemberChangeResponse(result=NO_LEADER), MemberChangeResponse(result=DONE, members=[N1]))

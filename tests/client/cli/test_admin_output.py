@@ -15,7 +15,7 @@ n1    voter                   leader    ready        10.0.0.1:4439   7     100  
 n2    voter                   -         unreachable  10.0.0.2:4439   -     -      -     -          -        4    -                       -
 n3    learner (auto-promote)  follower  not ready    [fd00::3]:4439  7     1      900   900        880      304  none                    0.1.0
 
-n2 is unreachable: 10.0.0.2:4439: no response within 2 s
+n2 is unreachable: 10.0.0.2:4439: no answer within 2 s
 n3 is not ready: leader: follower in term 7, led by nobody
 """
 MEMBERS = """\

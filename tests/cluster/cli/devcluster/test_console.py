@@ -117,16 +117,18 @@ def test_a_log_line_is_not_changed_nor_wrapped(console: Screen, out: io.StringIO
 
 
 @pytest.mark.parametrize(
-    ("environment", "coloured"), [({"TERM": "xterm"}, True), ({"TERM": "xterm", "NO_COLOR": "1"}, False)]
+    ("environment", "is_colored"), [({"TERM": "xterm"}, True), ({"TERM": "xterm", "NO_COLOR": "1"}, False)]
 )
-def test_colours(environment: dict[str, str], coloured: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_colors_respect_no_color(
+    environment: dict[str, str], is_colored: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("NO_COLOR", "FORCE_COLOR", "COLORTERM", "TERM", "TTY_COMPATIBLE"):
         monkeypatch.delenv(name, raising=False)
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
     terminal = Terminal()
     Screen(list(PIDS), terminal, terminal).log("n1", "hello")
-    assert terminal.getvalue() == ("\x1b[36mn1 | \x1b[0mhello\n" if coloured else "n1 | hello\n")
+    assert terminal.getvalue() == ("\x1b[36mn1 | \x1b[0mhello\n" if is_colored else "n1 | hello\n")
 
 
 def test_a_reader_that_went_away_is_not_missed() -> None:
