@@ -302,6 +302,26 @@ class ClientClosedError(DurableStreamError):
     code = "closed"
 
 
+class AdminError(Exception):
+    """An admin request was rejected, reached no node, or has an unknown outcome. The message says which."""
+
+
+class PlaceError(Exception):
+    """A backup repository cannot be read or written, or does not contain a usable backup."""
+
+
+class ModelError(Exception):
+    """A model provider reported an error in its response stream."""
+
+
+class NotSeenError(TimeoutError):
+    """A transaction was not observed locally. If the write succeeded, it is committed: do not repeat it."""
+
+
+class InvalidRowError(ValueError):
+    """A value does not match its collection's schema. The message gives the reason."""
+
+
 class RejectedWebhook(Exception):
     """A webhook request is forged, stale or for another subscription. Respond with 401."""
 

@@ -77,7 +77,7 @@ class Node(AdminServicer):
     def Status(self, request: StatusRequest, context: Any) -> StatusResponse:  # noqa: N802
         self.looked.append(request)
         if self.said is None:
-            context.abort(grpc.StatusCode.UNAVAILABLE, "this node is of no cluster yet: waits for n2")
+            context.abort(grpc.StatusCode.UNAVAILABLE, "this node has not joined a cluster yet: waits for n2")
         assert self.said is not None
         return self.said
 

@@ -10,8 +10,9 @@ import durable_streams as official
 import httpx
 import pytest
 
-from durable_streams_client.admin.backup.repository import PlaceError, place
+from durable_streams_client.admin.backup.repository import place
 from durable_streams_client.cli import main
+from durable_streams_client.errors import PlaceError
 from durable_streams_client.sync import Client
 from tests.client.admin.backup import contract
 from tests.e2e.three import start, three

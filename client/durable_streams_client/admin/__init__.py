@@ -6,6 +6,7 @@
 Depends on ``transport`` and the packages below it.
 """
 
-from durable_streams_client.admin.client import Admin, AdminError
+from durable_streams_client.admin.client import Admin
+from durable_streams_client.errors import AdminError
 
 __all__ = ["Admin", "AdminError"]

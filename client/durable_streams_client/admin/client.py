@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import grpc
 
+from durable_streams_client.errors import AdminError
 from durable_streams_client.transport.grpc.transport import metadata_of
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import Token
@@ -49,10 +50,6 @@ OWNERS = 1000
 
 _AGAIN = "Next step: run the backup again; files that are already stored are not uploaded twice"
 _LOOK = "Next step: check the result with durable-streams admin members"
-
-
-class AdminError(Exception):
-    """An admin request was rejected, reached no node, or has an unknown outcome. The message says which."""
 
 
 class Diagnosis(NamedTuple):

@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 from uuid import uuid4
 
 from durable_streams_client.ai.chunks import Chunk
+from durable_streams_client.errors import ModelError
 
 Kind = Literal["text", "reasoning", "tool"]
 
@@ -28,10 +29,6 @@ _REASONS: Mapping[str, str] = {
     "content_filter": "content-filter",
     "refusal": "content-filter",
 }
-
-
-class ModelError(Exception):
-    """The model said that it failed."""
 
 
 class _Piece(NamedTuple):

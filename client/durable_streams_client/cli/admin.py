@@ -11,10 +11,11 @@ from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC, datetime
 from functools import partial
 
-from durable_streams_client.admin.client import Admin, AdminError
+from durable_streams_client.admin.client import Admin
 from durable_streams_client.cli import admin_output, argtypes, backup, common
 from durable_streams_client.cli.output import printable
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_client.errors import AdminError
 from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeRequest, MemberChangeResponse
 
 _EPILOG = """\

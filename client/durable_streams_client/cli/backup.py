@@ -9,9 +9,10 @@ from datetime import UTC, datetime
 
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest
-from durable_streams_client.admin.backup.repository import Place, PlaceError, place
-from durable_streams_client.admin.client import Admin, AdminError
+from durable_streams_client.admin.backup.repository import Place, place
+from durable_streams_client.admin.client import Admin
 from durable_streams_client.cli.output import Progress, printable, table
+from durable_streams_client.errors import AdminError, PlaceError
 
 RATE = 50 * 2**20
 """The default read limit in bytes per second. It leaves disk bandwidth for the node."""

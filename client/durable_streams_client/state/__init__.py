@@ -11,11 +11,12 @@
         ...
 """
 
-from durable_streams_client.state.db import NotSeenError, StreamDB
+from durable_streams_client.errors import InvalidRowError, NotSeenError
+from durable_streams_client.state.db import StreamDB
 from durable_streams_client.state.events import RESET, Change, Control, Malformed, Message, read
 from durable_streams_client.state.materialize import MaterializedState
 from durable_streams_client.state.rows import Index, RowChange, Rows
-from durable_streams_client.state.schema import Collection, InvalidRowError, StateSchema
+from durable_streams_client.state.schema import Collection, StateSchema
 
 __all__ = [
     "RESET",

@@ -14,6 +14,8 @@ from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import (
     ClientClosedError,
     DurableStreamError,
+    InvalidRowError,
+    NotSeenError,
     OutcomeUnknownError,
     RetentionGoneError,
     StreamNotFoundError,
@@ -21,7 +23,7 @@ from durable_streams_client.errors import (
 from durable_streams_client.state.events import Event, Malformed, Message, read
 from durable_streams_client.state.materialize import Fold, OnProblem
 from durable_streams_client.state.rows import Index, Rows, Watch
-from durable_streams_client.state.schema import Collection, InvalidRowError, StateSchema
+from durable_streams_client.state.schema import Collection, StateSchema
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import START, Offset, Page
 
@@ -31,10 +33,6 @@ ASKED_S = 0.001
 """So long it takes to ask for the next page; it comes while the last one is taken apart, which holds the event loop."""
 SEEN = 10_000
 """Transactions that are remembered once they were seen."""
-
-
-class NotSeenError(TimeoutError):
-    """A transaction was not shown here. One that was written is stored all the same: do not write it again."""
 
 
 class StreamDB:

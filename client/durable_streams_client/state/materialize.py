@@ -9,9 +9,10 @@ from typing import Any
 
 import msgspec
 
+from durable_streams_client.errors import InvalidRowError
 from durable_streams_client.state.events import Change, Control, Event, Malformed, Operation, read, read_usual, txid_of
 from durable_streams_client.state.rows import GONE
-from durable_streams_client.state.schema import Collection, InvalidRowError
+from durable_streams_client.state.schema import Collection
 
 OnProblem = Callable[[Malformed], None]
 

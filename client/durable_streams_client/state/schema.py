@@ -5,15 +5,12 @@ from typing import Any, ClassVar, Generic, TypeVar
 
 import msgspec
 
+from durable_streams_client.errors import InvalidRowError
 from durable_streams_client.state import model_adapters
 from durable_streams_client.state.events import Message, change
 from durable_streams_client.state.rows import GONE
 
 T = TypeVar("T")
-
-
-class InvalidRowError(ValueError):
-    """A value is none that its collection takes; the text says why."""
 
 
 class Collection(Generic[T]):

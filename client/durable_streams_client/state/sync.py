@@ -18,6 +18,7 @@ from typing import Any, Generic, Self, TypeVar
 from durable_streams_client import sync
 from durable_streams_client.state import db
 from durable_streams_client.state.events import Message
+from durable_streams_client.state.materialize import OnProblem
 from durable_streams_client.state.rows import Listener, Watch
 from durable_streams_client.state.rows import Rows as InnerRows
 from durable_streams_client.state.schema import Collection, StateSchema
@@ -63,9 +64,16 @@ class Rows(Mapping[str, T], Generic[T]):
 class StreamDB:
     """See ``durable_streams_client.state.StreamDB``."""
 
-    def __init__(self, stream: sync.Stream, schema: type[StateSchema], **options: Any) -> None:
+    def __init__(
+        self,
+        stream: sync.Stream,
+        schema: type[StateSchema],
+        *,
+        checkpoint: bytes | None = None,
+        on_problem: OnProblem = lambda _: None,
+    ) -> None:
         self._loop = stream.loop
-        self._inner = db.StreamDB(stream.inner, schema, **options)
+        self._inner = db.StreamDB(stream.inner, schema, checkpoint=checkpoint, on_problem=on_problem)
 
     def __getitem__(self, collection: Collection[T]) -> Rows[T]:
         return Rows(self._loop, self._inner[collection])

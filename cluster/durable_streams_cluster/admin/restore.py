@@ -13,7 +13,8 @@ from pathlib import Path
 
 from durable_streams_client.admin.backup.manifest import Manifest, StoredFile
 from durable_streams_client.admin.backup.operations import FILES, digest_of
-from durable_streams_client.admin.backup.repository import CHUNK_BYTES, Place, PlaceError
+from durable_streams_client.admin.backup.repository import CHUNK_BYTES, Place
+from durable_streams_client.errors import PlaceError
 from durable_streams_cluster.admin.offline import inspect_data_dir, recover
 from durable_streams_cluster.common.errors import ConfigError, FromNewerBuild, StorageError
 from durable_streams_cluster.raft import FEATURE_LEVEL

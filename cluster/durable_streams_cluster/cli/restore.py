@@ -12,10 +12,11 @@ from random import SystemRandom
 
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest
-from durable_streams_client.admin.backup.repository import Place, PlaceError, place
+from durable_streams_client.admin.backup.repository import Place, place
 from durable_streams_client.cli.common import add_output_option
 from durable_streams_client.cli.output import Progress
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_client.errors import PlaceError
 from durable_streams_cluster.admin.offline import inspect_data_dir
 from durable_streams_cluster.admin.restore import restore
 from durable_streams_cluster.cli.process import reports_config_errors

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from durable_streams_client.ai.providers import ModelError, ag_ui_events, ui_message_chunks
+from durable_streams_client.ai.providers import ag_ui_events, ui_message_chunks
+from durable_streams_client.errors import ModelError
 
 
 def completion(finish: str | None = None, **delta: Any) -> Event:

@@ -81,7 +81,7 @@ def test_nobody_answers(closed_address: str, capsys: pytest.CaptureFixture[str])
             assert f"no node is available: {closed_address}: " in said.err
             assert "Next step: pass the --grpc addresses of running nodes" in said.err
         assert run("status", "--target", target) == 1
-    assert "UNAVAILABLE: this node is of no cluster yet: waits for n2" in capsys.readouterr().err
+    assert "UNAVAILABLE: this node has not joined a cluster yet: waits for n2" in capsys.readouterr().err
 
 
 def test_the_environment_names_the_nodes(capsys: pytest.CaptureFixture[str]) -> None:

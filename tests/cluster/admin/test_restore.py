@@ -14,8 +14,9 @@ import pytest
 
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest
-from durable_streams_client.admin.backup.repository import Folder, PlaceError
+from durable_streams_client.admin.backup.repository import Folder
 from durable_streams_client.cli import main
+from durable_streams_client.errors import PlaceError
 from durable_streams_client.sync import Client
 from durable_streams_cluster.admin.offline import inspect_data_dir
 from durable_streams_cluster.admin.restore import restore

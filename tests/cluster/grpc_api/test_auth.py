@@ -9,9 +9,9 @@ import pytest
 from grpc.aio import AioRpcError
 
 from durable_streams_client import Tls, tokens
-from durable_streams_client.admin.client import Admin, AdminError
+from durable_streams_client.admin.client import Admin
 from durable_streams_client.client import Client
-from durable_streams_client.errors import AuthenticationError, PermissionDeniedError
+from durable_streams_client.errors import AdminError, AuthenticationError, PermissionDeniedError
 from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.auth.jwks import Keys
 from durable_streams_cluster.auth.policy import parse

@@ -5,7 +5,8 @@ import shutil
 import sys
 from collections.abc import Mapping
 
-from durable_streams_client.admin.client import Admin, AdminError
+from durable_streams_client.admin.client import Admin
+from durable_streams_client.errors import AdminError
 from durable_streams_proto.v1.admin_pb2 import StatusResponse
 from tests.robustness.chaos.cluster import START_LIMIT, Cluster, Node
 from tests.support.server_process import LOOPBACK, clean_environment

@@ -14,7 +14,8 @@ from tempfile import SpooledTemporaryFile
 from typing import IO, NamedTuple, Protocol
 
 from durable_streams_client.admin.backup.manifest import Manifest, StoredFile, known, parse
-from durable_streams_client.admin.backup.repository import CHUNK_BYTES, Content, Place, PlaceError
+from durable_streams_client.admin.backup.repository import CHUNK_BYTES, Content, Place
+from durable_streams_client.errors import PlaceError
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
 BACKUPS, FILES, RUNNING, TIDY, RESTORE = "backups", "files", "running", "tidy", "restore"

@@ -7,13 +7,11 @@ from pathlib import Path
 from typing import IO, Any, Protocol, Self
 from urllib.parse import urlsplit
 
+from durable_streams_client.errors import PlaceError
+
 CHUNK_BYTES = 1024 * 1024
 AGAIN = 3
 """The number of times that a failed read of one object is resumed."""
-
-
-class PlaceError(Exception):
-    """A backup repository cannot be read or written, or does not contain a usable backup."""
 
 
 class Place(Protocol):

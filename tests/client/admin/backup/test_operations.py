@@ -13,9 +13,9 @@ import pytest
 
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest
-from durable_streams_client.admin.backup.repository import Folder, PlaceError
-from durable_streams_client.admin.client import AdminError
+from durable_streams_client.admin.backup.repository import Folder
 from durable_streams_client.cli import main as cli
+from durable_streams_client.errors import AdminError, PlaceError
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
 NOW = datetime(2026, 12, 20, tzinfo=UTC)

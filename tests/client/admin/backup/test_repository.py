@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from durable_streams_client.admin.backup import repository
-from durable_streams_client.admin.backup.repository import Content, Folder, PlaceError, place
+from durable_streams_client.admin.backup.repository import Content, Folder, place
+from durable_streams_client.errors import PlaceError
 from tests.client.admin.backup import contract
 
 
