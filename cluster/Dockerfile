@@ -1,6 +1,6 @@
-# One image for nodes, gateways and the command: `make image`.
+# One image for nodes, gateways and the CLI. Build it with `make image`.
 #
-# Behind a proxy of your own, what pip and TLS need can be given as secrets, which leave no trace in the image:
+# Behind a corporate proxy, pass the pip configuration and CA bundle as build secrets, which stay out of the image:
 #   make image ARGS="--secret id=pip,src=/etc/pip.conf --secret id=ca,src=/etc/ssl/certs/ca-certificates.crt"
 ARG BASE=docker.io/library/debian:12.11-slim
 
@@ -11,15 +11,15 @@ COPY pyproject.toml README.md LICENSE ./
 COPY cluster cluster
 COPY client client
 COPY proto proto
-# Not in it is what programs use beside the command (ai, state, yjs). The versions are those of constraints.txt, so that
-# two images of one commit have the same packages.
+# The SDK-only extras (ai, state, yjs) are omitted. constraints.txt pins all versions, so that two builds of one commit
+# contain the same packages.
 RUN --mount=type=secret,id=pip,target=/etc/pip.conf \
     --mount=type=secret,id=ca,target=/etc/ssl/certs/ca-certificates.crt \
     python3 -m venv /opt/durable-streams && \
     /opt/durable-streams/bin/pip install --no-cache-dir --disable-pip-version-check \
         --constraint cluster/constraints.txt '.[cluster,http,otel,s3]' && \
     /opt/durable-streams/bin/pip uninstall --yes --quiet pip setuptools && \
-    # Of the services of AWS, all that is spoken with is S3, and what says who asks it.
+    # Keep only the AWS service definitions for S3 and for obtaining credentials.
     find /opt/durable-streams/lib/python3*/site-packages/botocore/data -mindepth 1 -maxdepth 1 -type d \
         ! -name s3 ! -name sts ! -name sso ! -name sso-oidc -exec rm -rf {} +
 
@@ -27,7 +27,7 @@ FROM ${BASE}
 ARG VERSION=unknown
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="durable-streams" \
-      org.opencontainers.image.description="Durable Streams on several nodes: node, gateway and command" \
+      org.opencontainers.image.description="Replicated Durable Streams server: node, gateway and CLI" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
@@ -38,11 +38,11 @@ RUN apt-get update && \
 COPY --from=build /opt/durable-streams /opt/durable-streams
 ENV PATH=/opt/durable-streams/bin:/usr/local/bin:/usr/bin:/bin \
     PYTHONDONTWRITEBYTECODE=1
-# By number: Kubernetes believes no name when it must not be root. It writes to /data, and nowhere else.
+# Numeric, because Kubernetes cannot verify runAsNonRoot for a user name. The process writes only to /data.
 USER 10001:10001
 WORKDIR /data
 VOLUME /data
-# http, grpc, peer, ops; http and ops of a gateway
+# Node: http, grpc, peer, ops. Gateway: http, ops.
 EXPOSE 4437 4438 4439 4440 4537 4540
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["durable-streams"]

@@ -1,8 +1,9 @@
 # Three nodes and a gateway on one machine: make image && docker compose -f examples/compose/compose.yaml up
 # Then: curl -X PUT http://127.0.0.1:4537/v1/stream/hello -H 'Content-Type: text/plain' -d 'hello world'
 #
-# To let in only who shows a token: tokens.yaml, beside this.
-# It shows how they find each other. One machine is still one machine: for three, give each its own compose file.
+# To require tokens, add tokens.yaml from this directory.
+# This example shows how nodes discover each other. It does not survive the loss of the machine; for that, run each
+# node on a separate machine with its own Compose file.
 name: durable-streams
 
 x-node: &node
@@ -23,7 +24,7 @@ x-settings: &settings
   DURABLE_STREAMS_GRPC: 0.0.0.0:4438
   DURABLE_STREAMS_PEER: 0.0.0.0:4439
   DURABLE_STREAMS_OPS: 0.0.0.0:4440
-  # Whoever is in this network may read and write; nothing is published but the gateway, to this machine.
+  # Any client on the Compose network can read and write. Only the gateway is published, and only on localhost.
   DURABLE_STREAMS_ALLOW_UNAUTHENTICATED: "true"
 
 services:

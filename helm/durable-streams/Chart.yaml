@@ -1,6 +1,6 @@
 apiVersion: v2
 name: durable-streams
-description: Durable Streams on several nodes, replicated by Raft, and gateways that serve them over HTTP.
+description: A Raft-replicated Durable Streams cluster with stateless HTTP gateways.
 type: application
 version: 0.1.0
 appVersion: "0.1.0"
@@ -14,8 +14,8 @@ annotations:
   artifacthub.io/license: Apache-2.0
   artifacthub.io/category: streaming-messaging
   artifacthub.io/links: |
-    - name: The protocol
+    - name: Protocol specification
       url: https://github.com/durable-streams/durable-streams/blob/main/PROTOCOL.md
   artifacthub.io/changes: |
     - kind: added
-      description: The first release.
+      description: Initial release.

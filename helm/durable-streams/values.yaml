@@ -1,27 +1,28 @@
-# What can be set, with what it is unless it is set. `# --` begins what the table in README.md says of a value.
+# Default values. Comments that start with `# --` generate the values table in README.md.
 
 image:
-  # -- Where the image is. None is published: build one (`make image`) and push it to where the cluster pulls from.
+  # -- Image repository (required). No image is published: build one with `make image` and push it to your registry.
   repository: ""
-  # -- Tag; the chart's appVersion unless set.
+  # -- Image tag. Defaults to the chart's appVersion.
   tag: ""
-  # -- Digest (`sha256:...`), instead of a tag.
+  # -- Image digest (`sha256:...`). Takes precedence over the tag.
   digest: ""
-  # -- When the image is pulled.
+  # -- Image pull policy.
   pullPolicy: IfNotPresent
-# -- Secrets with which it is pulled, as `[{name: ...}]`.
+# -- Image pull secrets, as `[{name: ...}]`.
 imagePullSecrets: []
 
-# -- Name of the chart in names of objects.
+# -- Overrides the chart name in resource names. Cannot be changed after installation.
 nameOverride: ""
-# -- Name of the release in names of objects. Neither can be changed later: nodes are found by it.
+# -- Overrides the resource name prefix. Cannot be changed after installation, because node addresses derive from it.
 fullnameOverride: ""
-# -- Domain of the Kubernetes cluster: nodes find each other by `POD.SERVICE.NAMESPACE.svc.DOMAIN`.
+# -- DNS domain of the Kubernetes cluster. Nodes reach each other at `POD.SERVICE.NAMESPACE.svc.DOMAIN`.
 clusterDomain: cluster.local
-# -- Address that every listener binds: `[::]` where pods have IPv6 addresses only.
+# -- Bind address of all listeners. Use `[::]` on IPv6-only clusters.
 bindHost: "0.0.0.0"
 
-# -- Who pods run as. On OpenShift, which chooses that itself: `{runAsUser: null, runAsGroup: null, fsGroup: null}`.
+# -- Security context of all pods. OpenShift assigns IDs itself, so there set `{runAsUser: null, runAsGroup: null,
+# fsGroup: null}`.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -32,242 +33,254 @@ podSecurityContext:
     type: RuntimeDefault
 
 auth:
-  # -- A Secret whose `auth.toml` says who may do what (docs/security.md). It takes `tls.existingSecret`, too.
+  # -- Name of a Secret that holds the access policy as `auth.toml` (docs/security.md). Requires `tls.existingSecret`.
   existingSecret: ""
-  # -- Or: whoever reaches a listener may read and write. Without either the chart does not install.
+  # -- Disable authentication: any client that can connect may read and write. Set either this or `auth.existingSecret`.
   allowUnauthenticated: false
 
 tls:
-  # -- A Secret with `tls.crt`, `tls.key` and `ca.crt`, as cert-manager makes. Nodes then speak TLS, and believe in each other by it.
+  # -- Name of a Secret with `tls.crt`, `tls.key` and `ca.crt` (cert-manager's layout). Enables TLS on nodes and mutual
+  # TLS between them.
   existingSecret: ""
 
 serviceAccount:
-  # -- Whether one is made. Pods get no token of it: nothing here speaks to Kubernetes.
+  # -- Create a ServiceAccount. Its token is not mounted, because no pod calls the Kubernetes API.
   create: true
-  # -- Its name; the release's unless set.
+  # -- ServiceAccount name. Defaults to the release's full name, or to `default` if `create` is false.
   name: ""
-  # -- Annotations of it.
+  # -- ServiceAccount annotations.
   annotations: {}
 
 nodes:
-  # -- How many nodes: 1, 3 or 5. Up: new ones join by themselves. Down: `admin remove` each that goes, first.
+  # -- Number of nodes: 1, 3 or 5. New nodes join automatically. Before scaling down, run `admin remove` for each
+  # departing node.
   replicas: 3
-  # -- Go down to so many replicas, though Kubernetes runs more: those that go were removed with `admin remove`.
+  # -- Set to the new replica count to confirm that the departing nodes were removed with `admin remove`. Reset to 0
+  # before scaling up.
   confirmScaleDownTo: 0
-  # -- Upgrade though a node is not ready, and the restart of another one takes the majority: where this is what mends it.
+  # -- Allow an upgrade that loses quorum because a node is already down. Use it only if the upgrade is what fixes that
+  # node.
   allowUnsafeUpgrade: false
   debugPod:
-    # -- `templates/nodes/rescue.yaml` makes a pod with a shell beside the volume of each node. Only for `helm template`: see README.
+    # -- Render one pod per node that mounts its volume, for offline recovery. Use only with `helm template`; see the
+    # README.
     enabled: false
-  # -- Settings of `durable-streams serve`, as in its TOML file, such as `sse-lifetime: 120s`.
+  # -- Settings of `durable-streams serve`, named as in its TOML file, for example `sse-lifetime: 120s`.
   config: {}
-  # -- Time that a node has to finish what is in flight, in seconds, once it is told to end.
+  # -- Seconds that in-flight requests get to finish after SIGTERM.
   drainSeconds: 10
-  # -- It goes on as before for so long first, until no balancer sends anything new.
+  # -- Seconds to keep serving before SIGTERM, so that load balancers stop sending new requests first.
   preStopSeconds: 5
-  # -- More variables of the container.
+  # -- Additional environment variables for the node container.
   extraEnv: []
   resources:
     requests:
-      # -- CPU that a node is sure of. There is no limit of it: a node that is throttled loses elections.
+      # -- CPU request. There is deliberately no CPU limit, because a throttled node misses heartbeats and causes
+      # elections.
       cpu: 500m
-      # -- Memory that it is sure of. It needs `memory-budget` (512MiB), 90 MiB, and 24 KiB for each live reader (64 KiB with TLS).
+      # -- Memory request. Allow `memory-budget` (512MiB) plus 90 MiB, plus 24 KiB per live reader (64 KiB with TLS).
       memory: 1Gi
     limits:
-      # -- Memory at which it is ended.
+      # -- Memory limit.
       memory: 1Gi
   persistence:
-    # -- Size of the volume of each node. Cannot be changed by an upgrade: see README.
+    # -- Size of each node's volume. An upgrade cannot change it; see the README for resizing.
     size: 20Gi
-    # -- Its storage class; the cluster's default unless set, and `-` for none.
+    # -- StorageClass of the volumes. Empty selects the cluster's default, and `-` disables dynamic provisioning.
     storageClass: ""
-    # -- How it is mounted.
+    # -- Access modes of the volumes.
     accessModes: [ReadWriteOnce]
-    # -- Annotations of the claims.
+    # -- PersistentVolumeClaim annotations.
     annotations: {}
-    # -- What becomes of the claims when the release, or a replica, goes: Retain or Delete.
+    # -- Whether to Retain or Delete PersistentVolumeClaims on uninstall and on scale-down.
     retentionPolicy:
       whenDeleted: Retain
       whenScaled: Retain
-  # -- How nodes are kept off each other's machines: soft, hard or none.
+  # -- Pod anti-affinity that keeps nodes on separate hosts: soft, hard or none.
   antiAffinity: soft
-  # -- Label of machines by which nodes are spread, as far as they can be; empty: not.
+  # -- Topology key across which node pods are spread, on a best-effort basis. Empty disables the constraint.
   topologyKey: topology.kubernetes.io/zone
-  # -- Affinity, instead of what follows from antiAffinity.
+  # -- Affinity for node pods. Overrides `antiAffinity`.
   affinity: {}
-  # -- Labels that machines must have.
+  # -- Node selector for node pods.
   nodeSelector: {}
-  # -- Taints of machines that are borne.
+  # -- Tolerations for node pods.
   tolerations: []
-  # -- Priority class.
+  # -- PriorityClass of node pods.
   priorityClassName: ""
-  # -- Annotations of pods.
+  # -- Additional annotations for node pods.
   podAnnotations: {}
-  # -- Labels of pods.
+  # -- Additional labels for node pods.
   podLabels: {}
-  # -- An update reaches only pods with this number or more: to try it on one. New settings reach all: bring those later.
+  # -- Update only pods with at least this ordinal, for canary rollouts. Config changes reach all pods, so roll those
+  # out afterwards.
   updatePartition: 0
-  # -- A pod counts once it has been ready for so many seconds. Kubernetes before 1.34 does not wait for it here.
+  # -- Seconds that a pod must be ready before a rolling update continues. Kubernetes before 1.34 ignores it for this
+  # StatefulSet.
   minReadySeconds: 10
   startupProbe:
-    # -- How long a start may take, in units of ten seconds: the log is replayed.
+    # -- Number of failed startup probes, 10 seconds apart, before a restart. It must allow enough time for log replay.
     failureThreshold: 90
-  # -- Nodes that Kubernetes may stop at once to empty machines. More than 1 of 3 takes the majority.
+  # -- PodDisruptionBudget of the nodes. With three nodes, a value above 1 allows loss of quorum.
   maxUnavailable: 1
   service:
-    # -- Of the Service for the gRPC client SDK.
+    # -- Type of the Service that SDK clients connect to.
     type: ClusterIP
-    # -- Annotations of it.
+    # -- Service annotations.
     annotations: {}
 
 backup:
-  # -- Whether backups are made by themselves.
+  # -- Create a CronJob that takes scheduled backups.
   enabled: false
-  # -- When, as of cron; in the time zone of Kubernetes, which is mostly UTC.
+  # -- Cron schedule, in the time zone of the Kubernetes control plane (usually UTC).
   schedule: "17 3 * * *"
-  # -- Where to: `s3://BUCKET/PREFIX`, set up by extraEnv; or `/backups`, the volume of existingClaim.
+  # -- Backup repository: `s3://BUCKET/PREFIX` (configure access in `extraEnv`), or a path under `/backups` (requires
+  # `existingClaim`).
   repository: ""
-  # -- A claim that is mounted at /backups.
+  # -- Name of a PersistentVolumeClaim to mount at /backups.
   existingClaim: ""
-  # -- So many are kept.
+  # -- Number of backups to retain.
   keep: 14
-  # -- So much a second is read, at most: disks of nodes have other work.
+  # -- Maximum read rate per second, to limit the impact on the node's disk.
   rate: 50MiB
-  # -- `newest`, or the id of a backup: `templates/nodes/restore.yaml` makes the first node's volume of it. Only for `helm template`.
+  # -- Backup to restore into the first node's volume: `latest` or a backup ID. Use only with `helm template`; see the
+  # README.
   restore: ""
-  # -- More variables, such as AWS_ENDPOINT_URL, AWS_REGION, and from a Secret AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  # -- Additional environment variables, such as AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and
+  # AWS_SECRET_ACCESS_KEY.
   extraEnv: []
-  # -- Resources of its container.
+  # -- Resources of the backup container.
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 256Mi}
 
 gateway:
-  # -- Whether there are gateways: the protocol over HTTP. Nodes answer it too, inside the cluster.
+  # -- Deploy stateless HTTP gateways. Nodes also serve the HTTP API inside the cluster.
   enabled: true
-  # -- How many, where autoscaling is off.
+  # -- Number of gateways. Ignored if autoscaling is enabled.
   replicas: 2
-  # -- Settings of `durable-streams gateway`, as in its TOML file.
+  # -- Settings of `durable-streams gateway`, named as in its TOML file.
   config: {}
-  # -- Whether gateways speak TLS, too, with `tls.existingSecret`. What is in front of them has to be told then.
+  # -- Serve HTTPS on the gateways, using `tls.existingSecret`. The ingress must then use HTTPS for its backend.
   tls: false
-  # -- The address that browsers use, if requests do not show it (behind an ingress that changes the host or the path).
+  # -- External base URL. Set it if the ingress rewrites the host or the path.
   publicUrl: ""
-  # -- Time that it has to finish what is in flight, in seconds, once it is told to end.
+  # -- Seconds that in-flight requests get to finish after SIGTERM.
   drainSeconds: 10
-  # -- It goes on as before for so long first, until no balancer sends anything new.
+  # -- Seconds to keep serving before SIGTERM, so that load balancers stop sending new requests first.
   preStopSeconds: 5
-  # -- More variables of the container.
+  # -- Additional environment variables for the gateway container.
   extraEnv: []
   resources:
     requests:
-      # -- CPU that a gateway is sure of.
+      # -- CPU request.
       cpu: 250m
-      # -- Memory that it is sure of. It needs `memory-budget` (256MiB), 90 MiB, and 24 KiB for each live reader (64 KiB with TLS).
+      # -- Memory request. Allow `memory-budget` (256MiB) plus 90 MiB, plus 24 KiB per live reader (64 KiB with TLS).
       memory: 768Mi
     limits:
-      # -- Memory at which it is ended.
+      # -- Memory limit.
       memory: 768Mi
   autoscaling:
-    # -- Whether their number follows the load.
+    # -- Create a HorizontalPodAutoscaler for the gateways.
     enabled: false
-    # -- At least so many.
+    # -- Minimum number of gateways.
     minReplicas: 2
-    # -- At most so many.
+    # -- Maximum number of gateways.
     maxReplicas: 10
-    # -- CPU that they shall use, in percent of what they are sure of.
+    # -- Target CPU utilization, as a percentage of the CPU request.
     targetCPUUtilizationPercentage: 70
-    # -- Seconds of less load before one goes: its live readers all move.
+    # -- Scale-down stabilization window. Removing a gateway forces all its live readers to reconnect.
     scaleDownSeconds: 300
-  # -- Gateways that Kubernetes may stop at once to empty machines.
+  # -- PodDisruptionBudget of the gateways, as a number or a percentage.
   maxUnavailable: 1
   service:
-    # -- Of the Service for HTTP.
+    # -- Type of the gateways' Service.
     type: ClusterIP
-    # -- Its port.
+    # -- Service port.
     port: 80
-    # -- Annotations of it.
+    # -- Service annotations.
     annotations: {}
-  # -- Affinity; unless set, they are kept off each other's machines as far as they can be.
+  # -- Affinity for gateway pods. Defaults to soft anti-affinity across hosts.
   affinity: {}
-  # -- Labels that machines must have.
+  # -- Node selector for gateway pods.
   nodeSelector: {}
-  # -- Taints of machines that are borne.
+  # -- Tolerations for gateway pods.
   tolerations: []
-  # -- Priority class.
+  # -- PriorityClass of gateway pods.
   priorityClassName: ""
-  # -- Annotations of pods.
+  # -- Additional annotations for gateway pods.
   podAnnotations: {}
-  # -- Labels of pods.
+  # -- Additional labels for gateway pods.
   podLabels: {}
 
 ingress:
-  # -- Whether there is an Ingress to the gateways. It must not gather what leaves, and wait 60 s at least: see README.
+  # -- Create an Ingress for the gateways. Disable response buffering and set a read timeout above 60 s; see the README.
   enabled: false
-  # -- Its class.
+  # -- IngressClass name.
   className: ""
-  # -- Annotations of it.
+  # -- Ingress annotations.
   annotations: {}
-  # -- Host names.
+  # -- Host names of the Ingress.
   hosts: []
-  # -- Path below which requests go to the gateways.
+  # -- Path prefix that is routed to the gateways.
   path: /
-  # -- As in an Ingress: `[{secretName: ..., hosts: [...]}]`.
+  # -- Ingress TLS configuration, as `[{secretName: ..., hosts: [...]}]`.
   tls: []
 
 httpRoute:
-  # -- Whether there is an HTTPRoute (Gateway API) to the gateways.
+  # -- Create an HTTPRoute (Gateway API) for the gateways.
   enabled: false
-  # -- Gateways that it is part of, as in an HTTPRoute.
+  # -- Gateway API Gateways that the route attaches to.
   parentRefs: []
-  # -- Host names.
+  # -- Host names of the route.
   hostnames: []
-  # -- Path below which requests go to the gateways.
+  # -- Path prefix that is routed to the gateways.
   path: /
-  # -- Longer than the longest live read (`sse-lifetime`).
+  # -- Request timeout. Must exceed the longest live read (`sse-lifetime`).
   timeout: 120s
-  # -- Annotations of it.
+  # -- HTTPRoute annotations.
   annotations: {}
 
 certificate:
-  # -- Whether cert-manager makes a certificate for the ingress (name its secret in `ingress.tls`).
+  # -- Create a cert-manager Certificate for the Ingress. Reference its Secret in `ingress.tls`.
   enabled: false
-  # -- Secret into which it is put; the release's name and `-tls` unless set.
+  # -- Secret that stores the certificate. Defaults to the release's full name plus `-tls`.
   secretName: ""
-  # -- Names that it is for.
+  # -- DNS names of the certificate.
   dnsNames: []
-  # -- Who issues it, as in a Certificate: `{name: ..., kind: ClusterIssuer}`.
+  # -- Issuer of the certificate, as `{name: ..., kind: ClusterIssuer}`.
   issuerRef: {}
 
 networkPolicy:
-  # -- Whether who reaches a pod is restricted. Only nodes of the release reach each other's peer listener.
+  # -- Create NetworkPolicies. Only this release's nodes can then reach the peer port.
   enabled: true
-  # -- Who reaches the nodes' gRPC and HTTP beside the gateways, as `from` of a rule; nobody named: whoever is in the cluster.
+  # -- NetworkPolicy `from` entries for the nodes' gRPC and HTTP ports. The release's own pods are always allowed. Empty
+  # allows all.
   clients: []
-  # -- Who reaches the gateways, likewise.
+  # -- NetworkPolicy `from` entries for the gateways' HTTP port. Empty allows all.
   web: []
-  # -- Who reaches /metrics and the probes, likewise.
+  # -- NetworkPolicy `from` entries for the ops port (metrics and probes). Empty allows all.
   monitoring: []
 
 metrics:
   serviceMonitor:
-    # -- Whether the Prometheus operator is told to read /metrics of every pod.
+    # -- Create a Prometheus Operator ServiceMonitor that scrapes all nodes and gateways.
     enabled: false
-    # -- How often.
+    # -- Scrape interval.
     interval: 15s
-    # -- Labels by which a Prometheus finds it.
+    # -- Additional labels, to match your Prometheus `serviceMonitorSelector`.
     labels: {}
   prometheusRule:
-    # -- Whether the alerts of files/alerts.yaml are given to the Prometheus operator.
+    # -- Create a PrometheusRule with the alerts in files/alerts.yaml.
     enabled: false
-    # -- Labels by which a Prometheus finds them.
+    # -- Additional labels, to match your Prometheus `ruleSelector`.
     labels: {}
   dashboard:
-    # -- Whether files/dashboard.json is put into a ConfigMap, for Grafana's sidecar.
+    # -- Create a ConfigMap with files/dashboard.json for Grafana's dashboard sidecar.
     enabled: false
-    # -- Labels by which the sidecar finds it.
+    # -- Labels that the Grafana sidecar selects on.
     labels:
       grafana_dashboard: "1"
 
-# -- More objects, each a map or a text, in which templates are filled in.
+# -- Additional Kubernetes objects to deploy. Each is a map or a string, and is rendered as a template.
 extraObjects: []

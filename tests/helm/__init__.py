@@ -1,1 +1,1 @@
-"""The chart, rendered by real helms: ``rendering`` gives objects, ``tools`` gets the programs."""
+"""Tests of the Helm chart. ``rendering`` runs Helm, and ``tools`` downloads the binaries."""

@@ -1,4 +1,4 @@
-"""As much of a Kubernetes API server as helm asks while it renders: which kinds there are, and objects by name."""
+"""A minimal fake Kubernetes API server for Helm: resource discovery and object lookup."""
 
 import contextlib
 import json
@@ -44,7 +44,7 @@ def _groups() -> dict[str, Any]:
 
 @contextlib.contextmanager
 def serving(objects: Mapping[str, Any], folder: Path) -> Iterator[Path]:
-    """Objects by their path; gives a kubeconfig."""
+    """Serve ``objects``, keyed by API path, and yield the path of a kubeconfig for the server."""
     answers = {
         "/version": VERSION,
         "/api": {"kind": "APIVersions", "versions": ["v1"]},

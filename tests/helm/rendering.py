@@ -1,4 +1,4 @@
-"""Objects of the chart, as helm renders them."""
+"""Helpers that render the chart with Helm."""
 
 import json
 import os
@@ -16,17 +16,17 @@ from tests.support.server_process import ROOT
 
 CHART = ROOT / "helm" / "durable-streams"
 GOOD = {"image.repository": "registry.example.com/durable-streams", "auth.allowUnauthenticated": "true"}
-"""The least that installs."""
+"""The minimal values with which the chart installs."""
 
 Object = dict[str, Any]
 
 
 class RefusedError(AssertionError):
-    """Helm said no; the text is what it said."""
+    """Helm exited with an error. The message is its output."""
 
 
 def helm(major: int, *arguments: str, env: Mapping[str, str] | None = None) -> str:
-    """What it prints. Raises RefusedError."""
+    """Run Helm and return its standard output. Raises ``RefusedError`` if it fails."""
     program = tools.find(major)
     assert program is not None, tools.why_not(major)
     with tempfile.TemporaryDirectory() as home:
@@ -52,7 +52,7 @@ def render(
     namespace: str = "ns",
     kubernetes: str = "1.33.0",
 ) -> list[Object]:
-    """Every object, hooks too. ``settings``: by ``--set``. Raises RefusedError."""
+    """Render all objects, including hooks. ``settings`` are passed with ``--set``. Raises ``RefusedError``."""
     return list(_render(major, values, tuple((settings or {}).items()), release, namespace, kubernetes))
 
 
@@ -75,14 +75,14 @@ def _render(
 
 
 def one(objects: Iterable[Object], kind: str, name: str = "") -> Object:
-    """The object of this kind and name."""
+    """Return the only object with this kind and name."""
     found = [each for each in objects if each["kind"] == kind and (not name or each["metadata"]["name"] == name)]
     assert len(found) == 1, [(each["kind"], each["metadata"]["name"]) for each in found]
     return found[0]
 
 
 def golden(objects: Iterable[Object]) -> str:
-    """As text that does not depend on the order in which helm writes objects and keys; without what is in files/."""
+    """Serialize objects in a stable order for golden files, abbreviating content copied from files/."""
     ordered = sorted(map(_short, objects), key=lambda each: (each["kind"], each["metadata"]["name"]))
     return yaml.safe_dump_all(ordered, sort_keys=True, width=120)
 

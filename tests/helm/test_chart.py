@@ -1,4 +1,4 @@
-"""The chart: what it renders is what Kubernetes takes, and what it must not render it refuses with a way out."""
+"""The chart renders valid Kubernetes objects, and rejects invalid values with actionable errors."""
 
 import itertools
 import json
@@ -25,9 +25,9 @@ pytestmark = pytest.mark.integration
 
 VALUES = sorted((CHART / "ci").glob("*-values.yaml"))
 KUBERNETES = ("1.27.0", "1.32.0", "1.37.0")
-"""The oldest that the chart is for, one between, and the newest that there are schemas of."""
+"""The oldest supported version, one in the middle, and the newest one that has schemas."""
 GOLDEN = Path(__file__).parent / "golden"
-# Kinds that are not Kubernetes' own: what is checked of them is what their operators require.
+# Custom resources have no bundled schema, so only the fields that their operators require are checked.
 CUSTOM: dict[str, dict[str, Any]] = {
     "ServiceMonitor": {"required": ["selector", "endpoints"]},
     "PrometheusRule": {"required": ["groups"]},
@@ -57,7 +57,7 @@ def test_helm_finds_nothing_wrong(major: int, values: Path) -> None:
 @majors
 @each_values
 def test_what_is_rendered_is_what_was_looked_at(major: int, values: Path, rewrite: bool) -> None:
-    """A change of what is rendered is seen in a diff: run with ``--rewrite``, and read it."""
+    """After changing the chart, run with ``--rewrite`` and review the diff."""
     kept = GOLDEN / values.name.replace("-values", "")
     text = golden(render(major, values))
     if rewrite:
@@ -77,7 +77,7 @@ def test_kubernetes_takes_it(version: str, values: Path) -> None:
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_any_name_of_a_release_will_do(release: str) -> None:
-    """Unquoted, ``on`` and ``n`` are truth values, and ``1234`` a number."""
+    """Unquoted, ``on`` and ``n`` are YAML booleans and ``1234`` is a number."""
     for values in VALUES:
         for each in render(values=values, release=release, namespace="on"):
             if each["kind"] not in CUSTOM:
@@ -88,7 +88,7 @@ def test_any_name_of_a_release_will_do(release: str) -> None:
                 assert isinstance(value, str), label
                 assert re.fullmatch(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?", value), label
             if each["kind"] == "StatefulSet":
-                assert len(name) <= 52, "a label of its pods has ten characters more"
+                assert len(name) <= 52, "the pods' revision label adds a ten-character hash to the name"
 
 
 def test_no_two_objects_have_the_same_name() -> None:
@@ -154,7 +154,7 @@ def test_programs_accept_the_settings_that_they_are_given() -> None:
             "DURABLE_STREAMS_INITIAL_CLUSTER": members,
         }
         config = Config.load({}, environment | secret_environment(objects), node)
-        assert all(each.startswith("cors-origins: ") for each in config.warnings)
+        assert all(warning.startswith("cors-origins: ") for warning in config.warnings)
         assert len(config.initial_cluster) == one(objects, "StatefulSet")["spec"]["replicas"]
         gateways = [each for each in objects if each["kind"] == "ConfigMap" and "gateway" in each["metadata"]["name"]]
         for each in gateways:
@@ -163,9 +163,9 @@ def test_programs_accept_the_settings_that_they_are_given() -> None:
 
 
 def secret_environment(objects: list[Object]) -> dict[str, str]:
-    """What containers are told of the Secrets; files that are named are there."""
+    """Return the node container's variables that point into Secrets, and check that those paths are mounted."""
     (container,) = one(objects, "StatefulSet")["spec"]["template"]["spec"]["containers"]
-    found = {each["name"]: each["value"] for each in container["env"] if each["name"].endswith(("_AUTH_FILE", "_CA"))}
+    found = {env["name"]: env["value"] for env in container["env"] if env["name"].endswith(("_AUTH_FILE", "_CA"))}
     folders = [mount["mountPath"] for mount in container["volumeMounts"]]
     assert all(any(value.startswith(f"{folder}/") for folder in folders) for value in found.values())
     return found
@@ -200,9 +200,9 @@ def test_the_schema_has_each_value_and_no_other() -> None:
 REFUSED = {
     "image.repository=": ("make image", "helm upgrade --install"),
     "auth.allowUnauthenticated=false": ("auth.existingSecret", "auth.allowUnauthenticated=true"),
-    "auth.existingSecret=tokens": ("give one of them",),
-    "auth.allowUnauthenticated=false,auth.existingSecret=tokens": ("takes tls.existingSecret",),
-    "gateway.tls=true": ("gateway.tls takes tls.existingSecret",),
+    "auth.existingSecret=tokens": ("mutually exclusive",),
+    "auth.allowUnauthenticated=false,auth.existingSecret=tokens": ("requires tls.existingSecret",),
+    "gateway.tls=true": ("gateway.tls requires tls.existingSecret",),
     "nodes.replicas=2": ("replicas",),
     "nodes.replicas=4": ("replicas",),
     "nodes.replica=3": ("replica",),
@@ -214,25 +214,25 @@ REFUSED = {
     "httpRoute.enabled=true": ("httpRoute.parentRefs",),
     "certificate.enabled=true": ("certificate.dnsNames",),
     "extraEnvs=1": ("extraEnvs",),
-    "backup.enabled=true": ("backup.repository: where to?",),
+    "backup.enabled=true": ("backup.repository must be",),
     "backup.enabled=true,backup.repository=/backups": ("backup.existingClaim",),
     "backup.enabled=true,backup.existingClaim=b": ("backup.repository",),
     "backup.enabled=true,backup.existingClaim=b,backup.repository=/data/b": ("backup.repository",),
     "backup.rate=fast": ("rate",),
     "gateway.enabled=false,ingress.enabled=true": ("gateway.enabled is false",),
-    "gateway.autoscaling.enabled=true,gateway.autoscaling.minReplicas=50": ("minReplicas is more than maxReplicas",),
+    "gateway.autoscaling.enabled=true,gateway.autoscaling.minReplicas=50": ("minReplicas must not exceed maxReplicas",),
     "fullnameOverride=My_App": ("fullnameOverride",),
 }
 
 
 @majors
-@pytest.mark.parametrize(("setting", "words"), REFUSED.items(), ids=REFUSED)
-def test_what_cannot_work_is_refused_with_what_to_do(major: int, setting: str, words: tuple[str, ...]) -> None:
-    given = dict(each.split("=", 1) for each in setting.split(","))
+@pytest.mark.parametrize(("setting", "fragments"), REFUSED.items(), ids=REFUSED)
+def test_what_cannot_work_is_refused_with_what_to_do(major: int, setting: str, fragments: tuple[str, ...]) -> None:
+    given = dict(pair.split("=", 1) for pair in setting.split(","))
     with pytest.raises(RefusedError) as refused:
         render(major, settings=GOOD | given)
-    for word in words:
-        assert word in str(refused.value)
+    for fragment in fragments:
+        assert fragment in str(refused.value)
 
 
 IMMUTABLE = {
@@ -258,11 +258,11 @@ def test_an_upgrade_changes_nothing_that_cannot_be_changed(change: dict[str, str
                 yield each["kind"], each["metadata"]["name"], key, each["spec"].get(key)
 
     before, after = list(fixed(render())), list(fixed(render(settings=change)))
-    assert [each for each in before if each not in after] == []
+    assert [field for field in before if field not in after] == []
 
 
 def test_a_new_version_of_the_chart_changes_nothing_that_cannot_be_changed(tmp_path: Path) -> None:
-    """Its version is in labels, and labels of claims and selectors are for ever."""
+    """The version appears in labels, but selectors and claim template labels are immutable."""
     for each in (one(render(), "StatefulSet"), one(render(), "Deployment")):
         text = json.dumps({key: each["spec"].get(key) for key in IMMUTABLE[each["kind"]]})
         assert __version__ not in text
@@ -278,7 +278,7 @@ def test_more_nodes_do_not_start_those_that_run_again() -> None:
 
 
 def test_pods_may_do_nothing_that_they_need_not() -> None:
-    """The "restricted" profile, and no token of Kubernetes."""
+    """Pods meet the "restricted" Pod Security Standard and have no service account token."""
     for values in VALUES:
         for each in render(values=values):
             if each["kind"] not in ("StatefulSet", "Deployment", "Pod", "CronJob"):
@@ -308,7 +308,7 @@ def test_an_end_fits_into_the_time_that_kubernetes_gives() -> None:
 
 
 def test_nodes_can_find_each_other_before_any_is_ready() -> None:
-    """Else the first start would never end: each waits for the others to be ready."""
+    """Otherwise bootstrap would deadlock, because each node would wait for the others to be ready."""
     objects = render()
     nodes = one(objects, "StatefulSet")["spec"]
     assert nodes["podManagementPolicy"] == "Parallel"
@@ -345,25 +345,25 @@ def test_it_is_of_this_version() -> None:
 
 def test_notes_say_what_is_next_and_what_is_dangerous() -> None:
     def notes(*settings: str) -> str:
-        words = [
+        arguments = [
             word for item in (*itertools.starmap("{}={}".format, GOOD.items()), *settings) for word in ("--set", item)
         ]
-        return helm(tools.MAJORS[0], "install", "rel", str(CHART), "--dry-run=client", "--namespace", "ns", *words)
+        return helm(tools.MAJORS[0], "install", "rel", str(CHART), "--dry-run=client", "--namespace", "ns", *arguments)
 
     text = notes()
     assert "port-forward service/rel-durable-streams-gateway" in text
     assert text.index("admin remove rel-durable-streams-2") < text.index("admin remove rel-durable-streams-1")
     assert "admin remove rel-durable-streams-0" not in text
     assert "admin remove" not in notes("nodes.replicas=1")
-    assert "nobody is asked who they are" in text
-    assert "WARNING: one node" in notes("nodes.replicas=1")
-    assert "WARNING: one node" not in text
+    assert "WARNING: authentication is disabled" in text
+    assert "WARNING: single node" in notes("nodes.replicas=1")
+    assert "WARNING: single node" not in text
     assert "port-forward service/rel-durable-streams 4437" in notes("gateway.enabled=false")
-    assert "every pod of this Kubernetes cluster" in notes("networkPolicy.enabled=false")
+    assert "every pod in this Kubernetes cluster" in notes("networkPolicy.enabled=false")
 
 
 def test_who_pods_run_as_may_be_left_to_the_cluster() -> None:
-    """OpenShift chooses it, and refuses whoever does, too."""
+    """OpenShift assigns the IDs itself, and rejects pods that set them."""
     fields = ("runAsUser", "runAsGroup", "fsGroup")
     objects = render(settings={f"podSecurityContext.{name}": "null" for name in fields})
     for kind in ("StatefulSet", "Deployment"):
@@ -378,7 +378,7 @@ def test_a_shell_beside_each_volume() -> None:
     ]
     for ordinal, pod in enumerate(pods):
         kubernetes_validate.validate(pod, KUBERNETES[-1], strict=True)
-        (data,) = (each for each in pod["spec"]["volumes"] if each["name"] == "data")
+        (data,) = (volume for volume in pod["spec"]["volumes"] if volume["name"] == "data")
         assert data["persistentVolumeClaim"]["claimName"] == f"data-rel-durable-streams-{ordinal}"
     assert len(pods) == 3
 
@@ -391,5 +391,5 @@ def test_the_certificate_of_the_ingress_takes_the_place_of_no_other() -> None:
         "certificate.issuerRef.name": "letsencrypt",
         "tls.existingSecret": "streams-tls",
     }
-    with pytest.raises(RefusedError, match="is the Secret of the nodes"):
+    with pytest.raises(RefusedError, match=r"must differ from tls\.existingSecret"):
         render(settings=settings)

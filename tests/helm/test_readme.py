@@ -1,4 +1,4 @@
-"""The chart's README: its table of values is made of values.yaml."""
+"""The values table in the chart's README matches values.yaml."""
 
 import pytest
 
@@ -9,7 +9,7 @@ pytestmark = pytest.mark.integration
 
 
 def test_the_table_of_values_is_that_of_values_yaml(rewrite: bool) -> None:
-    """Run with ``--rewrite`` after a change of values.yaml."""
+    """After changing values.yaml, run with ``--rewrite``."""
     readme = CHART / "README.md"
     before, _, rest = readme.read_text().partition(BEGIN)
     _, _, after = rest.partition(END)

@@ -1,4 +1,4 @@
-"""Fewer nodes: the chart looks at what Kubernetes runs, and refuses until those that go were removed."""
+"""The chart's quorum safety checks, which inspect the live cluster during an install or upgrade."""
 
 import copy
 from pathlib import Path
@@ -19,7 +19,10 @@ PLACE = "/api/v1/namespaces/ns"
 def upgrade(
     major: int, folder: Path, running: int | None, *settings: str, ready: str = "", claims: tuple[int, ...] = ()
 ) -> str:
-    """Render for a cluster of so many nodes; None: there is none. ``ready``: of each pod, + or -."""
+    """Render against a fake cluster with ``running`` replicas, or with no StatefulSet if it is None.
+
+    ``ready`` has one character per pod: ``+`` for ready and ``-`` for not ready.
+    """
     there = copy.deepcopy(one(render(), "StatefulSet"))
     owner = {"meta.helm.sh/release-name": "rel", "meta.helm.sh/release-namespace": "ns"}
     there["metadata"] |= {"namespace": "ns", "annotations": owner}
@@ -59,14 +62,14 @@ def test_fewer_are_refused_with_the_commands_that_come_first(major: int, tmp_pat
 
 @majors
 def test_that_some_were_removed_once_is_no_leave_for_later(major: int, tmp_path: Path) -> None:
-    """``--reuse-values`` keeps the value: it names how many are left, and others are not meant."""
+    """``--reuse-values`` keeps the confirmation, but it applies only to the replica count that it names."""
     with pytest.raises(RefusedError):
         upgrade(major, tmp_path, 3, "nodes.replicas=1", "nodes.confirmScaleDownTo=3")
 
 
 @majors
 def test_what_was_said_when_some_were_removed_is_taken_back_before_there_are_more(major: int, tmp_path: Path) -> None:
-    """Kept, it would let them vanish the next time."""
+    """A leftover confirmation would silently approve the next scale-down."""
     with pytest.raises(RefusedError, match=r"set nodes.confirmScaleDownTo=0"):
         upgrade(major, tmp_path, 1, "nodes.replicas=3", "nodes.confirmScaleDownTo=1")
 
@@ -75,10 +78,10 @@ def test_what_was_said_when_some_were_removed_is_taken_back_before_there_are_mor
 @pytest.mark.parametrize(
     ("running", "settings"),
     [
-        pytest.param(None, (), id="nothing runs"),
-        pytest.param(3, (), id="as many"),
-        pytest.param(1, (), id="more"),
-        pytest.param(5, ("nodes.confirmScaleDownTo=3",), id="they were removed"),
+        pytest.param(None, (), id="fresh install"),
+        pytest.param(3, (), id="same size"),
+        pytest.param(1, (), id="scale up"),
+        pytest.param(5, ("nodes.confirmScaleDownTo=3",), id="confirmed scale down"),
     ],
 )
 def test_whatever_else_is_not(major: int, tmp_path: Path, running: int | None, settings: tuple[str, ...]) -> None:
@@ -88,11 +91,9 @@ def test_whatever_else_is_not(major: int, tmp_path: Path, running: int | None, s
 @majors
 @pytest.mark.parametrize("ready", ["-++", "+-+", "--+++", "-+-++"])
 def test_an_upgrade_that_takes_the_majority_is_refused(major: int, tmp_path: Path, ready: str) -> None:
-    """Pods are restarted from the highest number down, whatever is with those below."""
+    """Kubernetes restarts pods from the highest ordinal down, regardless of the state of lower ones."""
     settings = (f"nodes.replicas={len(ready)}",)
-    with pytest.raises(
-        RefusedError, match=r"-\d is not ready, and an upgrade restarts .* nodes.allowUnsafeUpgrade=true"
-    ):
+    with pytest.raises(RefusedError, match=r"-\d is not ready, so restarting .* nodes.allowUnsafeUpgrade=true"):
         upgrade(major, tmp_path, len(ready), *settings, ready=ready)
     upgrade(major, tmp_path, len(ready), *settings, "nodes.allowUnsafeUpgrade=true", ready=ready)
 
@@ -106,6 +107,8 @@ def test_one_that_leaves_a_majority_or_mends_it_is_not(major: int, tmp_path: Pat
 @majors
 def test_volumes_of_more_nodes_than_there_are_to_be(major: int, tmp_path: Path) -> None:
     upgrade(major, tmp_path, None, claims=(0, 1, 2))
-    with pytest.raises(RefusedError, match=r"data-rel-durable-streams-1 is there: an earlier install had more nodes"):
+    with pytest.raises(
+        RefusedError, match=r"data-rel-durable-streams-1 exists: an earlier installation had more nodes"
+    ):
         upgrade(major, tmp_path, None, "nodes.replicas=1", claims=(0, 1, 2))
     upgrade(major, tmp_path, None, "nodes.replicas=1", "nodes.confirmScaleDownTo=1", claims=(0, 1, 2))

@@ -1,4 +1,4 @@
-"""The table of values in the chart's README, from values.yaml: each key with ``# --`` above it is a row."""
+"""Generator of the README's values table. Each key in values.yaml with a ``# --`` comment becomes a row."""
 
 import json
 from collections.abc import Iterator
@@ -7,16 +7,16 @@ import yaml
 
 from tests.helm.rendering import CHART
 
-BEGIN, END = "<!-- values: made from values.yaml -->\n", "<!-- end of values -->\n"
+BEGIN, END = "<!-- values: generated from values.yaml -->\n", "<!-- end of values -->\n"
 
 
 def table() -> str:
-    """Rows in the order of the file. Raises AssertionError: a value says nothing of itself."""
+    """Return the Markdown table, in file order. Raises AssertionError if a value has no description."""
     text = (CHART / "values.yaml").read_text()
     document = yaml.compose(text)
     assert isinstance(document, yaml.MappingNode)
     rows = [f"| `{key}` | {default} | {words} |" for key, default, words in _rows(document, text.splitlines(), "")]
-    return "\n".join(["| value | default | |", "|---|---|---|", *rows, ""])
+    return "\n".join(["| Value | Default | Description |", "|---|---|---|", *rows, ""])
 
 
 def _rows(node: yaml.MappingNode, lines: list[str], prefix: str) -> Iterator[tuple[str, str, str]]:
@@ -30,7 +30,7 @@ def _rows(node: yaml.MappingNode, lines: list[str], prefix: str) -> Iterator[tup
         elif isinstance(value, yaml.MappingNode):
             yield from _rows(value, lines, f"{name}.")
         else:
-            raise AssertionError(f"values.yaml says nothing of {name}")
+            raise AssertionError(f"values.yaml has no description for {name}")
 
 
 def _comment(lines: list[str], line: int) -> str:

@@ -4,7 +4,7 @@
 - ``errors``: the exception hierarchy.
 - ``limits``: resource limits, and the memory, disk and file descriptor budgets.
 - ``clock``: injectable monotonic and wall clocks.
-- ``deferred``: a write-once holder for a dependency that is created after its consumers.
+- ``write_once``: a write-once holder for a dependency that is created after its consumers.
 - ``version``: the server's version.
 
 This is the bottom layer: it imports only the standard library.

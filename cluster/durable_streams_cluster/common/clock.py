@@ -1,36 +1,36 @@
-"""Time as an argument: the only module of the cluster that imports ``time``."""
+"""Injectable clocks. This is the only server module that imports ``time``."""
 
 import time
 from typing import Protocol
 
 
 class Clock(Protocol):
-    """Two clocks that are never mixed: one that only moves forward, one that people read."""
+    """A monotonic clock and a wall clock. Readings of one must never be compared with readings of the other."""
 
     def steady_ms(self) -> int:
-        """Milliseconds of a clock that never goes back and does not jump; its zero means nothing."""
+        """Return monotonic time in milliseconds. It never goes backward or jumps, and its origin is arbitrary."""
         ...
 
     def steady_ns(self) -> int:
-        """The clock of ``steady_ms``, in nanoseconds; for measuring."""
+        """Return monotonic time in nanoseconds, for measuring durations."""
         ...
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970-01-01 UTC; may jump."""
+        """Return Unix time in milliseconds. It may jump in either direction."""
         ...
 
 
 class SystemClock:
-    """The machine's clocks."""
+    """The operating system's clocks."""
 
     def steady_ms(self) -> int:
-        """See :class:`Clock`."""
+        """Return monotonic time in milliseconds."""
         return time.monotonic_ns() // 1_000_000
 
     def steady_ns(self) -> int:
-        """See :class:`Clock`."""
+        """Return monotonic time in nanoseconds."""
         return time.monotonic_ns()
 
     def wall_ms(self) -> int:
-        """See :class:`Clock`."""
+        """Return Unix time in milliseconds."""
         return time.time_ns() // 1_000_000

@@ -10,11 +10,11 @@ U = TypeVar("U")
 class Deferred(Generic[T]):
     """A value that is set once and read without waiting.
 
-    A node's listeners answer before it has joined a cluster, so they receive the services that depend on the cluster
-    through this holder and handle their absence explicitly.
+    A node's listeners accept requests before it has joined a cluster. They receive the services that depend on the
+    cluster through this holder, and handle their absence explicitly.
 
     Attributes:
-        value: None until :meth:`resolve` is called.
+        value: None until :meth:`set` is called.
     """
 
     def __init__(self) -> None:
@@ -24,13 +24,13 @@ class Deferred(Generic[T]):
     def resolve(self, value: T) -> None:
         """Set the value, and that of every holder derived with :meth:`map`."""
         if self.value is not None:
-            raise RuntimeError("deferred value is already resolved")
+            raise RuntimeError("write-once value is already set")
         self.value = value
         for notify in self._dependents:
             notify(value)
 
     def map(self, select: Callable[[T], U | None]) -> "Deferred[U]":
-        """Return a holder for ``select(value)``, resolved together with this one unless ``select`` returns None."""
+        """Return a holder for ``select(value)``. It is set when this one is, unless ``select`` returns None."""
         derived = Deferred[U]()
 
         def propagate(value: T) -> None:

@@ -1,33 +1,42 @@
-"""What a node can refuse, now, as exceptions; what the stream machine decides is an ``Outcome``, never an exception.
+"""Exceptions for failed requests, storage and configuration.
 
-::
+A command that the stream state machine rejects produces an ``Outcome``, never an exception. ::
 
     ClusterError
-    ├── Overloaded        retryable            admission is closed: bytes in flight, or the store is stalled
-    ├── StorageFull       retryable            the disk is almost full: nothing is stored until room is made
-    ├── Unavailable       retryable            no leader, or this node is starting
-    ├── ShuttingDown      retryable            this node drains
-    ├── OutcomeUnknown    maybe_applied        the operation may or may not have happened
-    ├── Unauthenticated                        nobody knows who asks
-    ├── Forbidden                              who asks may not do that
-    ├── StorageError                           the store cannot be opened or went bad: the process ends
-    │   ├── DataDirLocked                      another process holds the data directory
-    │   ├── CorruptData                        what is on disk is not what was written
-    │   ├── FromNewerBuild                     a newer build wrote it
-    │   └── DiskHangs                          the store cannot be closed, and its threads would hold the process
-    └── ConfigError                            a setting is wrong: exit code 2
+    ├── Overloaded        retryable        too many bytes are in flight, or the store is stalled
+    ├── StorageFull       retryable        the disk is almost full
+    ├── Unavailable       retryable        there is no leader, or this node is starting
+    ├── ShuttingDown      retryable        this node is draining
+    ├── OutcomeUnknown    maybe_applied    the operation may or may not have been applied
+    ├── Unauthenticated                    credentials are missing or invalid
+    ├── Forbidden                          the principal lacks a required scope
+    ├── StorageError                       the store failed or cannot be opened; the process exits
+    │   ├── DataDirLocked                  another process has locked the data directory
+    │   ├── CorruptData                    stored data is corrupt
+    │   ├── FromNewerBuild                 the data was written by a newer build
+    │   └── DiskHangs                      the store cannot be closed because the disk is unresponsive
+    └── ConfigError                        a setting is invalid (exit code 2)
 """
 
 
 class ClusterError(Exception):
-    """The root. ``retryable``: the same call may succeed later. ``maybe_applied``: it may have happened."""
+    """Base class of all server errors.
+
+    Attributes:
+        retryable: The same call may succeed later.
+        maybe_applied: The operation may have taken effect despite the error.
+    """
 
     retryable: bool = False
     maybe_applied: bool = False
 
 
 class Overloaded(ClusterError):
-    """Refused before anything was stored; ``retry_after_s`` (seconds) says when to come back."""
+    """Backpressure: the request was rejected before anything was stored.
+
+    Attributes:
+        retry_after_s: How long the client should wait before it retries.
+    """
 
     retryable = True
 
@@ -37,9 +46,10 @@ class Overloaded(ClusterError):
 
 
 class StorageFull(ClusterError):
-    """Refused before anything was stored; room is made by deleting, by expiry or by a larger disk.
+    """The disk is almost full, and the request was rejected before anything was stored.
 
-    ``retry_after_s`` (seconds) is how long that may take at the least.
+    Attributes:
+        retry_after_s: A lower bound on the time until deletion, expiry or a larger disk frees space.
     """
 
     retryable = True
@@ -50,25 +60,30 @@ class StorageFull(ClusterError):
 
 
 class Unavailable(ClusterError):
-    """Nobody can decide now; certainly not stored."""
+    """The cluster cannot serve the request right now. Nothing was stored."""
 
     retryable = True
 
 
 class ShuttingDown(ClusterError):
-    """This node is going away; certainly not stored."""
+    """This node is shutting down. Nothing was stored."""
 
     retryable = True
 
 
 class OutcomeUnknown(ClusterError):
-    """The operation was proposed and its outcome is not known."""
+    """The operation was proposed, but it may or may not have been committed."""
 
     maybe_applied = True
 
 
 class Unauthenticated(ClusterError):
-    """Who asks has shown nothing, or nothing that is believed; ``shown``: which of the two (RFC 6750, section 3)."""
+    """The request has no valid credentials.
+
+    Attributes:
+        has_credentials: True if credentials were presented but invalid, False if there were none. The HTTP challenge
+            differs between the two cases (RFC 6750, section 3).
+    """
 
     def __init__(self, message: str, *, shown: bool) -> None:
         super().__init__(message)
@@ -76,7 +91,11 @@ class Unauthenticated(ClusterError):
 
 
 class Forbidden(ClusterError):
-    """Who asks may not do that; ``needed`` is the grant that it takes (``auth.scopes``)."""
+    """The principal is not authorized for the operation.
+
+    Attributes:
+        required_scope: The scope that the operation needs (see ``auth.scopes``).
+    """
 
     def __init__(self, message: str, needed: str) -> None:
         super().__init__(message)
@@ -84,29 +103,29 @@ class Forbidden(ClusterError):
 
 
 class StorageError(ClusterError):
-    """The store failed; never retried (DESIGN: an fsync error is fatal, its outcome unknown)."""
+    """The store failed. Never retried: after an fsync error the state of the data is unknown (DESIGN)."""
 
     @property
     def finding(self) -> str:
-        """What was met, without the next step and a full stop: for whoever knows more, and has another step to tell."""
+        """The message without its "Next step: ..." advice and final period, for callers that add their own advice."""
         return str(self).partition(" Next step: ")[0].removesuffix(".")
 
 
 class DataDirLocked(StorageError):
-    """Another process holds the data directory."""
+    """Another process has locked the data directory."""
 
 
 class CorruptData(StorageError):
-    """What is on disk is not what was written; the message names the file or record and the next step."""
+    """Stored data is corrupt. The message names the file or record, and the operator's next step."""
 
 
 class FromNewerBuild(StorageError):
-    """What is to be applied needs a newer build; the store is sound."""
+    """The data can only be applied by a newer build. The store itself is intact."""
 
 
 class DiskHangs(StorageError):
-    """The disk does not answer at the end: the store could not be closed, and its threads would hold the process."""
+    """The store cannot be closed because the disk is unresponsive. Its threads would block process exit."""
 
 
 class ConfigError(ClusterError):
-    """A setting is wrong; the message names it, its source and the rule."""
+    """A setting is invalid. The message names the setting, its source and the violated rule."""

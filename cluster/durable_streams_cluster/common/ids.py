@@ -1,4 +1,4 @@
-"""Names of things that are numbers, so that they cannot be mixed up."""
+"""Distinct types for identifiers, so that the type checker catches mix-ups."""
 
 from typing import NewType
 

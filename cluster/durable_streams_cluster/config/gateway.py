@@ -31,43 +31,43 @@ MAX_WORKERS = 64
 
 @dataclass(frozen=True, slots=True)
 class GatewayConfig:
-    """All a gateway is told. Made by :meth:`load` only, which checks every rule."""
+    """A gateway's configuration. Create it with :meth:`load`, which validates it."""
 
     target: tuple[str, ...]
-    """``HOST:PORT`` of nodes' listeners for clients."""
+    """``HOST:PORT`` of the nodes' client gRPC listeners."""
     token: str | None
     workers: int
     http: Address
     ops: Address
     public_url: str | None
     origins: frozenset[bytes] | None
-    """Whose web pages may read answers; None: those of all."""
+    """Allowed CORS origins. None allows all."""
     auth_file: str | None
-    """Says who may do what (``auth.policy``)."""
+    """Path of the authorization policy (``auth.policy``)."""
     tls: TlsFiles | None
-    """Of its listeners; and what it shows to nodes that want a certificate."""
+    """TLS files of the gateway's listeners. The certificate is also presented to nodes that require one."""
     target_ca: str | None
-    """Who vouches for the nodes; None: TLS is not spoken with them."""
+    """CA file for verifying the nodes. None means plaintext connections to them."""
     traces: bool
-    """Whether spans are made of requests (``telemetry.otel``)."""
+    """Whether requests are traced (``telemetry.otel``)."""
     log: LogConfig
     limits: Limits
     proxy: ProxyConfig
     warnings: tuple[str, ...]
-    """For the log: what was ignored."""
+    """Non-fatal configuration problems, to be logged at startup."""
 
     @staticmethod
     def load(
         argv_values: Mapping[str, str], environ: Mapping[str, str], file_text: str | None, file_name: str = "--config"
     ) -> "GatewayConfig":
-        """Resolve and check every setting; ``argv_values`` is keyed by setting. Raises ConfigError."""
+        """Resolve and validate all settings. ``argv_values`` is keyed by setting name. Raises ConfigError."""
         values = Values(resolve(GATEWAY_SETTINGS, argv_values, environ, file_text, file_name))
         http, ops = listeners(values, ("http", "ops"))
         workers = values.get("workers", number(1, MAX_WORKERS))
         if ops.port and ops.port + workers > 65536:
-            values.refuse("ops", f"{workers} workers would take ports up to {ops.port + workers - 1}")
+            values.refuse("ops", f"{workers} workers need ports up to {ops.port + workers - 1}; the maximum is 65535")
         if http.port and ops.port < http.port < ops.port + workers and http.host == ops.host:
-            values.refuse("ops", f"{workers} workers take ports up to {ops.port + workers - 1}, and http is among them")
+            values.refuse("ops", f"{workers} workers need ports up to {ops.port + workers - 1}, which overlaps http")
         return GatewayConfig(
             target=values.get("target", _parse_target),
             token=_token(values),
@@ -90,18 +90,18 @@ class GatewayConfig:
 def _parse_target(text: str) -> tuple[str, ...]:
     found = items(text)
     if not found:
-        raise ValueError("names no node: write HOST:PORT of its --grpc listener")
+        raise ValueError("must not be empty; use the HOST:PORT of a node's --grpc listener")
     for each in found:
         if "://" in each:
-            raise ValueError(f"{each!r} is a URL: a gateway speaks gRPC to nodes; write HOST:PORT of a --grpc listener")
+            raise ValueError(f"{each!r} is a URL, but gateways use gRPC; use the HOST:PORT of a node's --grpc listener")
         if not parse_address(each).port:
-            raise ValueError(f"{each!r} has no port that can be dialed")
+            raise ValueError(f"{each!r} must have a non-zero port")
     return tuple(dict.fromkeys(found))
 
 
 def _token(values: Values) -> str | None:
-    """Without saying in an error what it is."""
-    text = values.given["token"].text
+    """Return the validated token. Error messages never include it."""
+    text = values.raw_values["token"].text
     if not re.fullmatch(r"[!-~]*", text):
-        values.refuse("token", "has characters that no token has: a line end perhaps, from a file")
+        values.refuse("token", "must be printable ASCII without spaces; check for a trailing newline")
     return text or None

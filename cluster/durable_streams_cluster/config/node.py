@@ -44,7 +44,7 @@ from durable_streams_cluster.config.sources import (
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One node of ``--initial-cluster``."""
+    """One entry of ``--initial-cluster``."""
 
     node: NodeId
     peer: Address
@@ -52,7 +52,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Listen:
-    """Where the node listens, as configured."""
+    """The configured listen addresses."""
 
     http: Address
     grpc: Address
@@ -62,7 +62,7 @@ class Listen:
 
 @dataclass(frozen=True, slots=True)
 class Addresses:
-    """Where the node really listens: ports picked by the system are filled in; None is a listener that is not open."""
+    """The bound addresses, with ephemeral ports resolved. None means that the listener is not open."""
 
     http: Address
     grpc: Address | None = None
@@ -72,7 +72,7 @@ class Addresses:
 
 @dataclass(frozen=True, slots=True)
 class LogConfig:
-    """How the process logs."""
+    """The log format and level."""
 
     format: str
     """``text`` or ``json``."""
@@ -82,7 +82,10 @@ class LogConfig:
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """All a node is told. Made by :meth:`load` or :meth:`of`, which check every rule; constructors get sections."""
+    """A node's configuration. Create it with :meth:`load` or :meth:`from_arguments`, which validate it.
+
+    Components receive only the section that they need.
+    """
 
     node: NodeId
     data_dir: str
@@ -91,50 +94,50 @@ class Config:
     advertise: str
     public_url: str | None
     origins: frozenset[bytes] | None
-    """Whose web pages may read answers; None: those of all."""
+    """Allowed CORS origins. None allows all."""
     initial_cluster: tuple[Member, ...]
     join: tuple[Address, ...]
     auth_file: str | None
-    """Says who may do what (``auth.policy``)."""
+    """Path of the authorization policy (``auth.policy``)."""
     tls: TlsFiles | None
-    """Of the listeners for clients, and for operators."""
+    """TLS files of the client and ops listeners."""
     peer_tls: TlsFiles | None
-    """Of nodes among themselves."""
+    """TLS files for connections between nodes."""
     allow_unauthenticated: bool
     traces: bool
-    """Whether spans are made of requests and writes (``telemetry.otel``)."""
+    """Whether requests and writes are traced (``telemetry.otel``)."""
     log: LogConfig
     limits: Limits
     policies: Policies
     proxy: ProxyConfig
     yjs_merge_after: int
-    """Bytes of updates to a document, after which they are merged."""
+    """Bytes of new updates that trigger the compaction of a Yjs document."""
     webhooks: tuple[str, ...]
-    """Patterns of ``egress.allowlist``: which URLs may be told that there is work."""
-    given: tuple[Given, ...]
+    """Allowed webhook URLs, as ``egress.allowlist`` patterns."""
+    raw_values: tuple[Given, ...]
     warnings: tuple[str, ...]
-    """For the log: what was ignored."""
+    """Non-fatal configuration problems, to be logged at startup."""
 
     @staticmethod
     def load(
         argv_values: Mapping[str, str], environ: Mapping[str, str], file_text: str | None, file_name: str = "--config"
     ) -> "Config":
-        """Resolve and check every setting; ``argv_values`` is keyed by setting (``data-dir``). Raises ConfigError."""
+        """Resolve and validate all settings. ``argv_values`` is keyed by setting name. Raises ConfigError."""
         values = resolve(SETTINGS, argv_values, environ, file_text, file_name)
         return _build(values, unknown_environment(environ))
 
     @staticmethod
     def of(arguments: Mapping[str, object]) -> "Config":
-        """Resolve and check what a program gives, by setting, as values of the file. Raises ConfigError."""
+        """Validate settings passed from Python, keyed by name and typed as in the TOML file. Raises ConfigError."""
         values = by_program(SETTINGS, arguments)
         return _build(values, ())
 
     def to_toml(self) -> str:
-        """Return the effective settings as a file that :meth:`load` accepts, each with where it came from."""
-        return to_toml(self.given, BY_KEY)
+        """Return the effective settings as TOML that :meth:`load` accepts, with each source in a comment."""
+        return to_toml(self.raw_values, BY_KEY)
 
 
-# --- Values and the rules between them.
+# --- Parsing and validation.
 
 
 def _build(given: dict[str, Given], warnings: tuple[str, ...]) -> Config:
@@ -148,7 +151,7 @@ def _build(given: dict[str, Given], warnings: tuple[str, ...]) -> Config:
     initial, join = _membership(values, node, in_memory)
     data_dir = values.text("data-dir")
     if not data_dir:
-        values.refuse("data-dir", "must name a directory")
+        values.refuse("data-dir", "must not be empty")
     return Config(
         node=node,
         data_dir=data_dir,
@@ -173,32 +176,32 @@ def _build(given: dict[str, Given], warnings: tuple[str, ...]) -> Config:
         proxy=ProxyConfig.of(values),
         yjs_merge_after=values.get("yjs.compaction-threshold", _merge_after),
         webhooks=values.get("webhooks.allow", _parse_webhooks),
-        given=tuple(given.values()),
+        raw_values=tuple(given.values()),
         warnings=(*warnings, *about_pages(values)),
     )
 
 
 def parse_origins(text: str) -> frozenset[bytes] | None:
-    """``SCHEME://HOST[:PORT]`` of pages; None for ``*``. Raises ValueError."""
+    """Parse comma-separated ``SCHEME://HOST[:PORT]`` origins. Return None for ``*``. Raises ValueError."""
     found = items(text)
     if found == ["*"]:
         return None
     for each in found:
         if not re.fullmatch(r"[a-z][a-z0-9+.-]*://[a-z0-9.:\[\]_-]+", each):
-            raise ValueError(f"{each!r} is no origin: write https://app.example.com, without a path, or * for all")
+            raise ValueError(f"{each!r} is not an origin; use the form https://app.example.com (no path), or * for all")
     return frozenset(each.encode() for each in found)
 
 
 def about_pages(values: Values) -> tuple[str, ...]:
-    """A warning where any web page that somebody opens can do what they can."""
+    """Return a warning if a non-loopback HTTP listener allows every CORS origin."""
     http = values.get("http", parse_address)
     if http.is_loopback or values.get("cors-origins", parse_origins) is not None:
         return ()
-    return (f"cors-origins: the web pages of every site may use {http}; name yours, such as https://app.example.com",)
+    return (f"cors-origins: {http} accepts requests from any website; list your origins, e.g. https://app.example.com",)
 
 
 def log_of(values: Values) -> LogConfig:
-    """How to log."""
+    """Parse the ``log.*`` settings."""
     return LogConfig(
         format=values.get("log.format", one_of("text", "json")),
         level=values.get("log.level", one_of("debug", "info", "warning", "error")),
@@ -206,7 +209,10 @@ def log_of(values: Values) -> LogConfig:
 
 
 def listeners(values: Values, keys: Sequence[str]) -> list[Address]:
-    """Check listeners: distinct, and closed to other machines where nothing asks who calls."""
+    """Parse listen addresses. They must be distinct, and loopback-only unless callers are authenticated.
+
+    ``allow-unauthenticated`` lifts the second rule.
+    """
     anyone = values.get("allow-unauthenticated", parse_switch)
     guarded = {"http", "grpc", "ops"} if values.text("auth-file") or values.has("tls.client-ca") else set()
     if values.has("tls.peer-ca"):
@@ -215,42 +221,42 @@ def listeners(values: Values, keys: Sequence[str]) -> list[Address]:
     for key in keys:
         address = values.get(key, parse_address)
         if address.port and address in seen:
-            values.refuse(key, f"{address} is already taken by {seen[address]}")
+            values.refuse(key, f"{address} is already used by {seen[address]}")
         seen[address] = key
         if not address.is_loopback and not anyone and key not in guarded:
-            with_ = "say who may do what (--auth-file)" if key != "peer" else "give nodes certificates (tls.peer-ca)"
+            with_ = "enable authentication (--auth-file)" if key != "peer" else "enable peer TLS (tls.peer-ca)"
             values.refuse(
                 key,
-                f"{address} can be reached by other machines, and nothing asks who they are: listen on 127.0.0.1; "
-                f"{with_}; or accept it with --allow-unauthenticated",
+                f"{address} can be reached by other machines without authentication; listen on 127.0.0.1, "
+                f"{with_}, or pass --allow-unauthenticated",
             )
     return [values.get(key, parse_address) for key in keys]
 
 
 def tls_of(values: Values, certificate: str, key: str, ca: str) -> TlsFiles | None:
-    """The files of these settings; None: it is not encrypted."""
+    """Return the TLS files named by the three settings, or None if none of them is set."""
     files = TlsFiles(values.text(certificate), values.text(key), values.text(ca) or None)
     if not files.certificate and not files.key and files.ca is None:
         return None
     for needed in (certificate, key):
         if not values.text(needed):
-            values.refuse(needed, f"is needed too: {certificate} and {key} belong together")
+            values.refuse(needed, f"is required: TLS needs both {certificate} and {key}")
     return files
 
 
 def _peer_tls(values: Values) -> TlsFiles | None:
     files = tls_of(values, "tls.peer-cert", "tls.peer-key", "tls.peer-ca")
     if files is not None and files.ca is None:
-        values.refuse("tls.peer-ca", "is needed too: without it, anybody could pass for a node")
+        values.refuse("tls.peer-ca", "is required: without it, any client could impersonate a node")
     return files
 
 
 def _advertise(values: Values, listen: Listen) -> str:
-    """Return what others dial; a bind host will do unless it stands for every interface."""
+    """Return the host that others dial. It defaults to the peer listener's host unless a wildcard is bound."""
     if values.text("advertise"):
         host = values.get("advertise", parse_host)
         if Address(host, 0).is_wildcard:
-            values.refuse("advertise", f"{host} is a wildcard: give a name or address that others can dial")
+            values.refuse("advertise", f"{host} is a wildcard; use a name or address that other hosts can dial")
         return host
     for key, address in (("peer", listen.peer), ("grpc", listen.grpc)):
         if address.is_wildcard:
@@ -259,36 +265,34 @@ def _advertise(values: Values, listen: Listen) -> str:
 
 
 def _membership(values: Values, node: NodeId, in_memory: bool) -> tuple[tuple[Member, ...], tuple[Address, ...]]:
-    """Return the members of a new cluster, or whom to ask to be taken into a running one."""
+    """Return the initial members of a new cluster, and the peer addresses of a running cluster to join."""
     members = values.get("initial-cluster", _parse_members)
     join = values.get("join", lambda text: tuple(parse_address(item) for item in items(text)))
     several = next((key for key, there in (("initial-cluster", len(members) > 1), ("join", bool(join))) if there), None)
     if several and in_memory:
-        values.refuse(
-            several, "--in-memory is for one voter: a cluster whose nodes forget cannot keep what it promised"
-        )
+        values.refuse(several, "--in-memory supports only a single node: Raft needs durable state to replicate safely")
     if join and members:
-        values.refuse("join", "is for a node that asks a running cluster to take it: leave --initial-cluster out")
+        values.refuse("join", "cannot be combined with --initial-cluster; omit that to join a running cluster")
     if members and node not in {member.node for member in members}:
         names = ", ".join(member.node for member in members)
-        values.refuse("initial-cluster", f"names {names}, and this node is {node} (--node)")
+        values.refuse("initial-cluster", f"must include this node, {node} (--node), but lists only {names}")
     return members, join
 
 
 def limits_of(values: Values) -> Limits:
-    """Return the limits given. Bytes in flight follow from the budget, and hold the largest append."""
+    """Parse the limits. The in-flight limit derives from the memory budget and must fit the largest append."""
     limits = Limits()
     append = values.get("max-append-bytes", parse_size)
     budget = values.get("memory-budget", parse_size)
     if append > MAX_APPEND_BYTES:
         bound = f"{MAX_APPEND_BYTES // MIB}MiB ({MAX_APPEND_BYTES} bytes)"
-        values.refuse("max-append-bytes", f"{append} bytes are too many: it can be set to {bound} at most")
+        values.refuse("max-append-bytes", f"{append} bytes exceeds the maximum of {bound}")
     if budget < MIN_MEMORY_BUDGET:
-        values.refuse("memory-budget", f"{budget} bytes are too few: at least {MIN_MEMORY_BUDGET // MIB}MiB")
+        values.refuse("memory-budget", f"{budget} bytes is below the minimum of {MIN_MEMORY_BUDGET // MIB}MiB")
     if append > (inflight := MemoryShares.of(budget).inflight_bytes):
         values.refuse(
             "max-append-bytes",
-            f"{append} bytes do not fit the memory-budget: of {budget} bytes {inflight} are for what is in flight",
+            f"{append} bytes exceeds the in-flight limit of {inflight} bytes; raise memory-budget (now {budget} bytes)",
         )
     return replace(
         limits,
@@ -304,7 +308,7 @@ def limits_of(values: Values) -> Limits:
 
 
 def parse_node(text: str) -> NodeId:
-    """What a node is called. Raises ValueError."""
+    """Validate a node name. Raises ValueError."""
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", text):
         raise ValueError(f"{text!r} is not a node name: at most 63 letters, digits, '.', '_' and '-'")
     return NodeId(text)
@@ -324,14 +328,14 @@ def _parse_members(text: str) -> tuple[Member, ...]:
 
 
 def _parse_webhooks(text: str) -> tuple[str, ...]:
-    # What it is by default need not be checked, which takes packages that only nodes have.
+    # Skip validation of the default, because it needs packages that the base install lacks.
     if text == WEBHOOKS_SETTING.default:
         return tuple(items(text))
-    return () if text == "none" else parse_allow(text)  # An empty variable says nothing.
+    return () if text == "none" else parse_allow(text)  # "none" is needed because an empty variable counts as unset.
 
 
 def _merge_after(text: str) -> int:
     size = parse_size(text)
     if size < KIB:
-        raise ValueError(f"{text!r} is too little: each time, the whole document is written anew; at least 1KiB")
+        raise ValueError(f"{text!r} is below the minimum of 1KiB; every compaction rewrites the whole document")
     return size

@@ -1,8 +1,10 @@
-"""What streams get by the beginning of their path: a lifetime, a bound, and how much of them is kept.
+"""Stream policies by path prefix: TTL, size limit, retention and compaction.
 
-Written ``PREFIX RULE=VALUE ...``, several divided by commas: ``logs/ retain-age=7d, tmp/ ttl=60s``; ``*`` is all paths.
-The longest prefix that fits a path decides alone. Defaults are stamped into the command that creates a stream;
-retention is the leader's, so it follows the configuration, also for streams that are there.
+The text form is a comma-separated list of ``PREFIX RULE=VALUE ...``, for example ``logs/ retain-age=7d, tmp/ ttl=60s``.
+The prefix ``*`` matches every path. Only the longest matching prefix applies; rules are not inherited.
+
+The TTL and size limit are recorded in the command that creates a stream. Retention is enforced by the leader from its
+current configuration, so a change also affects existing streams.
 """
 
 import re
@@ -23,27 +25,27 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """The rules of one prefix; None: no rule."""
+    """The rules for one prefix. None means that the rule is not set."""
 
     ttl_s: int | None = None
-    """For streams created without Stream-TTL and Stream-Expires-At."""
+    """Default TTL of streams created without ``Stream-TTL`` or ``Stream-Expires-At``."""
     max_bytes: int | None = None
-    """What a stream may hold when it is created; appends beyond are refused."""
+    """Size limit, fixed when the stream is created. Appends beyond it are rejected."""
     retain_bytes: int | None = None
-    """Of a stream that holds more, the oldest appends are forgotten."""
+    """Retention by size: the oldest appends are trimmed from a larger stream."""
     retain_age_s: int | None = None
-    """Appends older than this are forgotten."""
+    """Retention by age: older appends are trimmed."""
     event_offsets: int | None = None
-    """0: events of Durable State do not tell readers over HTTP where they are, and stay as they were sent."""
+    """0 disables offset injection, so HTTP readers receive Durable State events exactly as they were appended."""
 
-    only_events: int | None = None
-    """1: a message of a JSON stream that is no change event (Durable State) is refused, with its append."""
+    validate_state_events: int | None = None
+    """1 rejects an append to a JSON stream if any of its messages is not a Durable State change event."""
     compact_state: int | None = None
-    """A stream of change events that grew by so much is compacted: what later events made void is left out."""
+    """Growth in bytes that triggers compaction of a stream of change events, which drops superseded events."""
 
     @property
     def retains(self) -> bool:
-        """Whether streams are trimmed."""
+        """Whether a retention rule is set."""
         return self.retain_bytes is not None or self.retain_age_s is not None
 
 
@@ -62,7 +64,7 @@ class Policies:
 
     @property
     def trimmed(self) -> tuple[str, ...]:
-        """The prefixes whose streams are trimmed."""
+        """The prefixes that have a retention rule."""
         return tuple(prefix for prefix, policy in self.by_prefix.items() if policy.retains)
 
     @property
@@ -72,12 +74,12 @@ class Policies:
 
     @property
     def ages(self) -> bool:
-        """Whether any streams are trimmed by age."""
+        """Whether any prefix has retention by age."""
         return any(policy.retain_age_s is not None for policy in self.by_prefix.values())
 
     def of(self, path: str) -> Policy:
-        """The policy of the longest prefix of ``path``; what the server keeps for itself has none."""
-        if path.startswith(RESERVED):  # What is there is whole, or nothing.
+        """Return the policy of the longest prefix of ``path``. Internal streams have no policy."""
+        if path.startswith(RESERVED):  # Internal streams must never be trimmed or expired.
             return NO_POLICY
         policy = self._cache.get(path)
         if policy is None:
@@ -98,7 +100,7 @@ def _seconds(text: str) -> int:
 
 def _on_or_off(text: str) -> int:
     if text not in ("on", "off"):
-        raise ValueError(f"{text!r} is not on or off")
+        raise ValueError(f"{text!r} must be on or off")
     return int(text == "on")
 
 
@@ -108,64 +110,65 @@ _RULES: Mapping[str, tuple[str, Callable[[str], int]]] = {
     "retain-bytes": ("retain_bytes", parse_size),
     "retain-age": ("retain_age_s", _seconds),
     "event-offsets": ("event_offsets", _on_or_off),
-    "validate-state-events": ("only_events", _on_or_off),
+    "validate-state-events": ("validate_state_events", _on_or_off),
     "compact-state": ("compact_state", parse_size),
 }
 
 
 def parse_policies(text: str) -> Policies:
-    """Read the form above; a prefix is percent-encoded as in a URL, without a leading slash. Raises ValueError."""
+    """Parse the text form. Prefixes are percent-encoded and have no leading slash. Raises ValueError."""
     found: dict[str, Policy] = {}
     for item in text.split(",") if text.strip() else ():
         written, *rules = item.split() or [""]
         prefix = _prefix(written)
         if prefix in found:
-            raise ValueError(f"{written!r} is there twice")
+            raise ValueError(f"duplicate prefix {written!r}")
         found[prefix] = _policy(written, rules)
     return Policies(found)
 
 
 def write_policies(tables: Mapping[str, Mapping[str, object]]) -> str:
-    """The form above, of prefixes and their rules as a file has them. Raises ValueError for what it cannot hold."""
+    """Convert TOML tables of rules, keyed by prefix, to the text form. Raises ValueError if that is ambiguous."""
     for prefix, rules in tables.items():
         if not prefix:
-            raise ValueError("'' is no prefix: * is every path")
+            raise ValueError("prefix must not be empty; use * to match every path")
         if found := _DIVIDER.search(prefix):
-            raise ValueError(f"{prefix!r} has {found[0]!r}: write it as {quote(found[0])}, as in a URL")
+            raise ValueError(f"{prefix!r} contains {found[0]!r}; percent-encode it as {quote(found[0])}")
         for rule, value in rules.items():
             if _DIVIDER.search(rule):
-                raise ValueError(f"{prefix!r}: {rule!r} is no rule; there are {', '.join(_RULES)}")
+                raise ValueError(f"{prefix!r}: unknown rule {rule!r}; expected one of {', '.join(_RULES)}")
             if found := _DIVIDER.search(str(value)):
-                raise ValueError(f"{prefix!r}: {rule}: {value!r} has {found[0]!r}: write one value, without spaces")
+                raise ValueError(f"{prefix!r}: {rule}: {value!r} contains {found[0]!r}; use one value without spaces")
     return ", ".join(
         " ".join([prefix, *(f"{rule}={value}" for rule, value in rules.items())]) for prefix, rules in tables.items()
     )
 
 
 def _prefix(written: str) -> str:
-    """The beginning of paths that is meant: paths as ``http_api.paths`` makes them, so that each prefix fits some."""
+    """Decode a prefix, and check that it can match a path that ``http_api.paths`` accepts."""
     if not written or "=" in written:
         raise ValueError(
-            f"{written!r} is no prefix: write PREFIX RULE=VALUE, as in logs/ retain-age=7d; * is every path"
+            f"{written!r} is not a prefix; use PREFIX RULE=VALUE, as in logs/ retain-age=7d, or * for every path"
         )
     if written == "*":
         return ""
     if "*" in written:
-        raise ValueError(f"{written!r}: a prefix needs no *, like logs/; write one that is part of the path as %2A")
+        raise ValueError(f"{written!r}: wildcards are not supported; use a plain prefix, or %2A for a literal *")
     if _BROKEN_ESCAPE.search(written):
-        raise ValueError(f"{written!r} has a '%' that is not followed by two hexadecimal digits; write % as %25")
+        raise ValueError(f"{written!r} has a '%' that is not followed by two hexadecimal digits; encode % as %25")
     try:
         prefix = unquote(written, errors="strict")
     except UnicodeDecodeError:
-        raise ValueError(f"{written!r} is not UTF-8 once decoded: no path is") from None
+        raise ValueError(f"{written!r} is not valid UTF-8 after percent-decoding") from None
     if prefix.startswith("/"):
-        raise ValueError(f"{written!r}: a prefix is of what follows /v1/stream/, without a slash before it, like logs/")
+        raise ValueError(f"{written!r} must not start with a slash; prefixes are relative to /v1/stream/, as in logs/")
     if wrong := _never_fits(prefix):
-        raise ValueError(f"{written[:1024]!r} fits no path: none {wrong}")
+        raise ValueError(f"{written[:1024]!r} can never match: no stream path {wrong}")
     return prefix
 
 
 def _never_fits(prefix: str) -> str | None:
+    """Return the reason why no valid path can start with ``prefix``, or None if one can."""
     if _CONTROL.search(prefix):
         return "has a control character"
     *segments, begun = prefix.split("/")
@@ -174,7 +177,7 @@ def _never_fits(prefix: str) -> str | None:
     if "." in segments or ".." in segments:
         return "has a '.' or '..' segment"
     if segments[:1] == ["__ds"]:
-        return "is below __ds, which is reserved"
+        return "is under __ds, which is reserved"
     if len(prefix.encode()) + (not begun) > (most := Limits().max_path_bytes):
         return f"is longer than {most} bytes"
     return None
@@ -182,15 +185,15 @@ def _never_fits(prefix: str) -> str | None:
 
 def _policy(written: str, rules: list[str]) -> Policy:
     if not rules:
-        raise ValueError(f"{written!r} has no rule: {', '.join(_RULES)}")
+        raise ValueError(f"{written!r} needs at least one rule: {', '.join(_RULES)}")
     fields: dict[str, int] = {}
     for rule in rules:
         name, _, value = rule.partition("=")
         if name not in _RULES:
-            raise ValueError(f"{written!r}: {name!r} is no rule; there are {', '.join(_RULES)}")
+            raise ValueError(f"{written!r}: unknown rule {name!r}; expected one of {', '.join(_RULES)}")
         field, parse = _RULES[name]
         if field in fields:
-            raise ValueError(f"{written!r}: {name} is there twice")
+            raise ValueError(f"{written!r}: duplicate rule {name}")
         try:
             fields[field] = parse(value)
         except ValueError as error:
@@ -198,6 +201,6 @@ def _policy(written: str, rules: list[str]) -> Policy:
     policy = Policy(**fields)
     if policy.compact_state is not None and policy.retains:
         raise ValueError(
-            f"{written!r}: compact-state keeps what rows need, and retain-bytes and retain-age forget it: choose"
+            f"{written!r}: compact-state cannot be combined with retain-bytes or retain-age, which would drop live rows"
         )
     return policy

@@ -9,7 +9,7 @@ from durable_streams_cluster.config.schema import parse_duration
 from durable_streams_cluster.config.sources import Values, items, number, parse_url
 
 MIN_SECRET = 16
-"""Characters. Whoever has a URL can try secrets against its signature at home."""
+"""Minimum secret length. Anyone who has a signed URL can attack the secret offline."""
 MOST_REQUESTS = 10_000
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -17,33 +17,34 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 @dataclass(frozen=True, slots=True)
 class ProxyConfig:
-    """All that the proxy is told. Made by :meth:`of`, which checks every rule."""
+    """The proxy's configuration. Create it with :meth:`from_values`, which validates it."""
 
     secrets: tuple[str, ...] = ()
-    """Who has one may ask; the first signs URLs. None: there is no proxy."""
+    """Secrets that authenticate proxy clients. The first one signs URLs. If there are none, the proxy is disabled."""
     allow: tuple[str, ...] = ()
-    """Patterns of ``egress.allowlist``: whom a client may name."""
+    """Upstream URLs that clients may request, as ``egress.allowlist`` patterns."""
     routes: tuple[tuple[str, str], ...] = ()
-    """Below ``/x/``: a name, and the URL that it stands for."""
+    """Pairs of a route name (served under ``/x/``) and its upstream URL."""
     ttl_s: int = 86_400
-    """How long a response is kept, and a URL of it holds."""
+    """Lifetime of a stored response and of its signed URL."""
     max_bytes: int = 100 * 1024 * 1024
-    """Of one response."""
+    """Maximum stored size of one response."""
     max_requests: int = 1000
-    """Under way at a time."""
+    """Maximum number of concurrent upstream requests."""
 
     @staticmethod
     def of(values: Values) -> "ProxyConfig":
-        """Read what was given. Raises ConfigError."""
-        secrets = tuple(items(values.given["proxy.secret"].text))
-        for each in secrets:  # Without saying in an error what it is.
+        """Parse the ``proxy.*`` settings. Raises ConfigError."""
+        secrets = tuple(items(values.raw_values["proxy.secret"].text))
+        for each in secrets:  # The error message must not include the secret.
             if not re.fullmatch(r"[!-~]*", each) or len(each) < MIN_SECRET:
-                values.refuse("proxy.secret", f"a secret has {MIN_SECRET} characters or more, ASCII and no spaces")
+                values.refuse("proxy.secret", f"must be at least {MIN_SECRET} characters of ASCII, without spaces")
         allow, routes = values.get("proxy.allow", parse_allow), values.get("proxy.routes", _parse_routes)
         if (allow or routes) and not secrets:
             values.refuse(
                 "proxy.allow" if allow else "proxy.routes",
-                "needs proxy.secret (DURABLE_STREAMS_PROXY_SECRET), the same on every node: openssl rand -hex 32",
+                "needs proxy.secret (DURABLE_STREAMS_PROXY_SECRET), which must be the same on every node; "
+                "generate one with: openssl rand -hex 32",
             )
         return ProxyConfig(
             secrets,
@@ -56,7 +57,7 @@ class ProxyConfig:
 
 
 def parse_allow(text: str) -> tuple[str, ...]:
-    """Patterns of ``egress.allowlist``. Raises ValueError."""
+    """Parse comma-separated ``egress.allowlist`` patterns. Raises ValueError."""
     patterns = tuple(items(text))
     if patterns:
         from durable_streams_cluster.egress import allowlist  # Needs ada-url, which the base install lacks.
@@ -74,6 +75,6 @@ def _parse_routes(text: str) -> tuple[tuple[str, str], ...]:
         if not _NAME.fullmatch(name) or parse_url(url) is None or (parsed := allowlist.parse(url)) is None:
             raise ValueError(f"{item!r} is not NAME=http(s)://HOST[:PORT][/PATH]")
         if name in found:
-            raise ValueError(f"{name!r} is there twice")
+            raise ValueError(f"duplicate route {name!r}")
         found[name] = parsed.href.rstrip("/")
     return tuple(found.items())

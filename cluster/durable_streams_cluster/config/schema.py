@@ -20,7 +20,7 @@ Kind = Literal["text", "list", "switch", "duration", "size", "rules", "secret"]
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One row of the table: a name, how its value is written, and what it is for."""
+    """The definition of one setting: its name, default, value type and help text."""
 
     key: str
     default: str
@@ -29,24 +29,24 @@ class Setting:
     help: str
     kind: Kind = "text"
     flag: bool = True
-    """False: only in the environment and the file (the command line is a contract, and small)."""
+    """Whether it has a command-line flag. Flags are a stable interface, so there are deliberately few."""
 
     @property
     def env(self) -> str:
-        """The name in the environment; never ends in ``_PORT``, nor has ``_SERVICE_``: Kubernetes injects those."""
+        """The environment variable. It never ends in ``_PORT`` or contains ``_SERVICE_``, as Kubernetes' own do."""
         return ENV_PREFIX + re.sub("[-.]", "_", self.key).upper()
 
 
-_LISTEN, _MEMBERS, _LIMITS, _OTHER, _PROXY = "listeners", "the cluster", "limits", "the node", "the proxy"
+_LISTEN, _MEMBERS, _LIMITS, _OTHER, _PROXY = "listeners", "cluster", "limits", "general", "proxy"
 TLS_SETTINGS: tuple[Setting, ...] = (
-    Setting("tls.cert", "", "FILE", _LISTEN, "what listeners for clients show: PEM, with its chain", flag=False),
-    Setting("tls.key", "", "FILE", _LISTEN, "the key of tls.cert", flag=False),
-    Setting("tls.client-ca", "", "FILE", _LISTEN, "who vouches for clients: each must show a certificate", flag=False),
+    Setting("tls.cert", "", "FILE", _LISTEN, "server certificate chain (PEM) for client listeners", flag=False),
+    Setting("tls.key", "", "FILE", _LISTEN, "private key of tls.cert", flag=False),
+    Setting("tls.client-ca", "", "FILE", _LISTEN, "CA for client certificates; enables mutual TLS", flag=False),
 )
 PEER_TLS_SETTINGS: tuple[Setting, ...] = (
-    Setting("tls.peer-cert", "", "FILE", _LISTEN, "what this node shows to the others, and they to it", flag=False),
-    Setting("tls.peer-key", "", "FILE", _LISTEN, "the key of tls.peer-cert", flag=False),
-    Setting("tls.peer-ca", "", "FILE", _LISTEN, "who vouches for nodes of this cluster, and nobody else", flag=False),
+    Setting("tls.peer-cert", "", "FILE", _LISTEN, "certificate that this node presents to its peers", flag=False),
+    Setting("tls.peer-key", "", "FILE", _LISTEN, "private key of tls.peer-cert", flag=False),
+    Setting("tls.peer-ca", "", "FILE", _LISTEN, "CA for peers; must sign only this cluster's nodes", flag=False),
 )
 PROXY_SETTINGS: tuple[Setting, ...] = (
     Setting(
@@ -54,23 +54,23 @@ PROXY_SETTINGS: tuple[Setting, ...] = (
         "",
         "SECRET,...",
         _PROXY,
-        "who has one may have other servers asked; the first signs URLs; without one there is no proxy",
+        "secrets that authenticate proxy clients; the first signs URLs; if unset, the proxy is disabled",
         "secret",
         flag=False,
     ),
-    Setting("proxy.allow", "", "PATTERN,...", _PROXY, "URLs that may be asked for, with * for any", "list", flag=False),
-    Setting("proxy.routes", "", "NAME=URL,...", _PROXY, "what stands below /x/NAME/", "list", flag=False),
-    Setting("proxy.ttl", "24h", "TIME", _PROXY, "how long a response is kept, at most 30d", "duration", flag=False),
-    Setting("proxy.max-bytes", "100MiB", "SIZE", _PROXY, "the most that is kept of one response", "size", flag=False),
-    Setting("proxy.max-requests", "1000", "N", _PROXY, "requests to other servers at a time", flag=False),
+    Setting("proxy.allow", "", "PATTERN,...", _PROXY, "allowed upstream URLs; * is a wildcard", "list", flag=False),
+    Setting("proxy.routes", "", "NAME=URL,...", _PROXY, "upstream URL served at /x/NAME/", "list", flag=False),
+    Setting("proxy.ttl", "24h", "TIME", _PROXY, "retention of a stored response, at most 30d", "duration", flag=False),
+    Setting("proxy.max-bytes", "100MiB", "SIZE", _PROXY, "maximum stored size of a response", "size", flag=False),
+    Setting("proxy.max-requests", "1000", "N", _PROXY, "maximum concurrent upstream requests", flag=False),
 )
-"""Of the durable proxy, in nodes and gateways alike; on all of them the same."""
+"""Settings of the durable proxy. They must be identical on all nodes and gateways."""
 YJS_SETTING = Setting(
     "yjs.compaction-threshold",
     "256KiB",
     "SIZE",
     _OTHER,
-    "updates of a Yjs document are merged when there is so much",
+    "size of new updates that triggers compaction of a Yjs document",
     "size",
     flag=False,
 )
@@ -79,54 +79,66 @@ WEBHOOKS_SETTING = Setting(
     "https://*:*",
     "PATTERN,...",
     _OTHER,
-    "URLs that subscriptions may wake workers at, or none; what * stands for is on the public internet",
+    "allowed webhook URLs, or none; a wildcard host matches only public addresses",
     "list",
     flag=False,
 )
 SETTINGS: tuple[Setting, ...] = (
-    Setting("data-dir", "./data", "DIR", _OTHER, "where streams are stored; one process at a time holds it"),
-    Setting("in-memory", "false", "", _OTHER, "store nothing on disk: all is lost at exit (one voter only)", "switch"),
-    Setting("http", "127.0.0.1:4437", "HOST:PORT", _LISTEN, "Durable Streams protocol, for browsers and any client"),
-    Setting("grpc", "127.0.0.1:4438", "HOST:PORT", _LISTEN, "operators (durable-streams admin), and the client SDK"),
-    Setting("peer", "127.0.0.1:4439", "HOST:PORT", _LISTEN, "the other nodes of the cluster"),
-    Setting("ops", "127.0.0.1:4440", "HOST:PORT", _LISTEN, "/livez, /readyz and /metrics"),
+    Setting("data-dir", "./data", "DIR", _OTHER, "data directory; only one process can use it at a time"),
+    Setting("in-memory", "false", "", _OTHER, "keep data in memory and lose it at exit (single node only)", "switch"),
+    Setting("http", "127.0.0.1:4437", "HOST:PORT", _LISTEN, "listen address for the Durable Streams HTTP API"),
+    Setting("grpc", "127.0.0.1:4438", "HOST:PORT", _LISTEN, "listen address for the SDK, gateways and admin commands"),
+    Setting("peer", "127.0.0.1:4439", "HOST:PORT", _LISTEN, "listen address for traffic between nodes"),
+    Setting("ops", "127.0.0.1:4440", "HOST:PORT", _LISTEN, "listen address for /livez, /readyz and /metrics"),
     Setting(
-        "advertise", "", "HOST", _LISTEN, "name others reach this node by; needed when --peer or --grpc is a wildcard"
+        "advertise", "", "HOST", _LISTEN, "host that peers and clients dial; required if --peer or --grpc is a wildcard"
     ),
     Setting(
-        "public-url", "", "URL", _LISTEN, "the address browsers use, where it differs from --http (behind a proxy)"
+        "public-url", "", "URL", _LISTEN, "external base URL, if it differs from --http (e.g. behind a reverse proxy)"
     ),
     Setting(
         "cors-origins",
         "*",
         "URL,...",
         _LISTEN,
-        "whose web pages may use it, such as https://app.example.com; * for all",
+        "allowed CORS origins, such as https://app.example.com; * allows all",
         "list",
         flag=False,
     ),
-    Setting("auth-file", "", "FILE", _LISTEN, "who may do what (docs/security.md); without one, anyone may do all"),
+    Setting("auth-file", "", "FILE", _LISTEN, "access policy (docs/security.md); if unset, access is unrestricted"),
     Setting(
         "allow-unauthenticated",
         "false",
         "",
         _LISTEN,
-        "without --auth-file: let anyone who reaches a listener read and write",
+        "allow non-loopback listeners without authentication; anyone who can connect may read and write",
         "switch",
     ),
-    Setting("node", "n1", "NAME", _MEMBERS, "this node's name, unique in the cluster and kept for good"),
-    Setting("initial-cluster", "", "NAME=HOST:PEERPORT,...", _MEMBERS, "the members of a new cluster", "list"),
-    Setting("join", "", "HOST:PEERPORT,...", _MEMBERS, "nodes of a running cluster to join", "list"),
-    Setting("long-poll-timeout", "30s", "TIME", _LIMITS, "how long a live=long-poll read waits", "duration"),
+    Setting("node", "n1", "NAME", _MEMBERS, "node name; must be unique in the cluster and cannot be changed"),
     Setting(
-        "sse-lifetime", "60s", "TIME", _LIMITS, "how long one live=sse response lasts before it reconnects", "duration"
+        "initial-cluster",
+        "",
+        "NAME=HOST:PEERPORT,...",
+        _MEMBERS,
+        "members with which to bootstrap a new cluster",
+        "list",
+    ),
+    Setting("join", "", "HOST:PEERPORT,...", _MEMBERS, "peer addresses of a running cluster to join", "list"),
+    Setting("long-poll-timeout", "30s", "TIME", _LIMITS, "how long a live=long-poll read waits for data", "duration"),
+    Setting(
+        "sse-lifetime",
+        "60s",
+        "TIME",
+        _LIMITS,
+        "how long a live=sse response lasts before the client must reconnect",
+        "duration",
     ),
     Setting(
         "max-append-bytes",
         "16MiB",
         "SIZE",
         _LIMITS,
-        "the largest body of one append, at most 64MiB and a twelfth of --memory-budget",
+        "maximum append size; at most 64MiB and at most 1/12 of --memory-budget",
         "size",
     ),
     Setting(
@@ -134,7 +146,7 @@ SETTINGS: tuple[Setting, ...] = (
         "512MiB",
         "SIZE",
         _LIMITS,
-        "for block cache, memtables and bytes in flight; about 60 MiB come on top",
+        "memory for the block cache, memtables and in-flight requests; the process needs about 60 MiB more",
         "size",
     ),
     Setting(
@@ -142,7 +154,7 @@ SETTINGS: tuple[Setting, ...] = (
         "10000",
         "N",
         _LIMITS,
-        "clients at a time, most of them readers that wait; one more is answered 503",
+        "maximum concurrent HTTP connections, including live readers; further ones get 503",
         flag=False,
     ),
     Setting(
@@ -150,7 +162,7 @@ SETTINGS: tuple[Setting, ...] = (
         "10s",
         "TIME",
         _LIMITS,
-        "how long it has to finish what is in flight, once it is told to end (SIGTERM)",
+        "how long in-flight requests may take to finish after SIGTERM",
         "duration",
         flag=False,
     ),
@@ -159,7 +171,7 @@ SETTINGS: tuple[Setting, ...] = (
         "auto",
         "SIZE",
         _LIMITS,
-        "free space below which appends are refused; auto: 512MiB, or an eighth of a smaller disk",
+        "free disk space below which appends are rejected; auto is 512MiB, capped at 1/8 of the disk",
         "size",
         flag=False,
     ),
@@ -168,7 +180,7 @@ SETTINGS: tuple[Setting, ...] = (
         "",
         "PREFIX RULE=VALUE...,...",
         _LIMITS,
-        "what streams get by the beginning of their path: ttl, max-bytes, retain-bytes, retain-age, compact-state, "
+        "stream policies by path prefix: ttl, max-bytes, retain-bytes, retain-age, compact-state, "
         "validate-state-events, event-offsets",
         "rules",
         flag=False,
@@ -178,11 +190,11 @@ SETTINGS: tuple[Setting, ...] = (
         "false",
         "",
         _OTHER,
-        "send OpenTelemetry traces; where to is said by OTEL_EXPORTER_OTLP_ENDPOINT and its like",
+        "export OpenTelemetry traces; configure with OTEL_EXPORTER_OTLP_ENDPOINT and related variables",
         "switch",
         flag=False,
     ),
-    Setting("log.format", "text", "text|json", _OTHER, "lines for people, or one JSON object a line", flag=False),
+    Setting("log.format", "text", "text|json", _OTHER, "plain text, or one JSON object per line", flag=False),
     Setting("log.level", "info", "LEVEL", _OTHER, "debug, info, warning or error", flag=False),
     *TLS_SETTINGS,
     *PEER_TLS_SETTINGS,
@@ -192,18 +204,25 @@ SETTINGS: tuple[Setting, ...] = (
 )
 BY_KEY: Mapping[str, Setting] = {setting.key: setting for setting in SETTINGS}
 
-_GATEWAY = "the gateway"
+_GATEWAY = "gateway"
 GATEWAY_SETTINGS: tuple[Setting, ...] = (
     Setting(
         "target",
         "127.0.0.1:4438",
         "HOST:GRPC,...",
         _GATEWAY,
-        "--grpc listeners of nodes; one will do, several survive",
+        "--grpc addresses of nodes; one is enough, but list several for failover",
         "list",
     ),
-    Setting("token", "", "TOKEN", _GATEWAY, "for the nodes; unset: one that the auth-file's key signs", flag=False),
-    Setting("workers", "1", "N", _GATEWAY, "processes that share --http; the ops listener of each is one port higher"),
+    Setting(
+        "token",
+        "",
+        "TOKEN",
+        _GATEWAY,
+        "token sent to the nodes; if unset, one is signed with the auth-file's key",
+        flag=False,
+    ),
+    Setting("workers", "1", "N", _GATEWAY, "number of processes sharing --http; they use consecutive ports from --ops"),
     replace(BY_KEY["http"], default="127.0.0.1:4537"),
     replace(BY_KEY["ops"], default="127.0.0.1:4540"),
     *(
@@ -219,22 +238,25 @@ GATEWAY_SETTINGS: tuple[Setting, ...] = (
     ),
     BY_KEY["max-append-bytes"],
     replace(
-        BY_KEY["memory-budget"], default="256MiB", help="for bytes in flight and new pages; about 60 MiB come on top"
+        BY_KEY["memory-budget"],
+        default="256MiB",
+        help="memory for in-flight requests and cached pages; the process needs about 60 MiB more",
     ),
     *(BY_KEY[key] for key in ("max-connections", "drain-timeout", "traces", "log.format", "log.level")),
     Setting(
-        "target-ca", "", "FILE", _GATEWAY, "who vouches for the nodes at --target, which TLS is spoken with", flag=False
+        "target-ca", "", "FILE", _GATEWAY, "CA for verifying the nodes at --target; enables TLS to them", flag=False
     ),
     *TLS_SETTINGS,
     *PROXY_SETTINGS,
 )
-"""Of ``durable-streams gateway``. What has the name of a node's setting is the same thing."""
+"""Settings of ``durable-streams gateway``. A name shared with a node setting has the same meaning."""
 
 CLIENT_ENV = tuple(ENV_PREFIX + name for name in ("CONFIG", "TARGET", "TOKEN", "CA"))
-"""Known names that are no setting: the file itself, and what the client commands read."""
+"""Recognized variables that are not server settings: the config file path, and those of the client commands."""
 
-# What Kubernetes puts into every container for each Service of the namespace whose name starts with durable-streams
-# (enableServiceLinks). A bare ..._PORT is theirs only with a URL in it: DURABLE_STREAMS_PORT=8080 is a mistake to tell.
+# With enableServiceLinks, Kubernetes injects these variables for every Service in the namespace whose name starts with
+# durable-streams. A plain ..._PORT counts only if its value is a URL: DURABLE_STREAMS_PORT=8080 is a user's mistake and
+# deserves a warning.
 _SERVICE_LINK = re.compile(
     r"DURABLE_STREAMS_(\w+_)?(SERVICE_(HOST|PORT(_\w+)?)|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)"
 )
@@ -242,7 +264,7 @@ _SERVICE_LINK_URL = re.compile(r"(tcp|udp|sctp)://")
 
 
 def is_service_link(name: str, value: str) -> bool:
-    """Tell whether this is a variable that Kubernetes injected for some Service called ``durable-streams...``."""
+    """Return whether Kubernetes injected this variable for a Service named ``durable-streams...``."""
     if name.endswith("_PORT") and _SERVICE_LINK_URL.match(value):
         return True
     return _SERVICE_LINK.fullmatch(name) is not None
@@ -250,7 +272,7 @@ def is_service_link(name: str, value: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """A host (IPv6 without brackets) and a port; port 0 means that the system picks one."""
+    """A host (IPv6 without brackets) and a port. Port 0 requests an ephemeral port."""
 
     host: str
     port: int
@@ -260,29 +282,29 @@ class Address:
 
     @property
     def is_wildcard(self) -> bool:
-        """Every interface: nothing that another machine could dial."""
+        """Whether the host means all interfaces, and so cannot be dialed."""
         ip = as_ip(self.host)
         return ip is not None and ip.is_unspecified
 
     @property
     def is_loopback(self) -> bool:
-        """Reachable from this machine only. A name other than localhost may resolve to anything: not loopback."""
+        """Whether the host is a loopback address or ``localhost``. Other names may resolve to anything."""
         ip = as_ip(self.host)
         return self.host.lower() == "localhost" if ip is None else ip.is_loopback
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """PEM files of one kind of listener."""
+    """Paths of the PEM files for one kind of listener."""
 
     certificate: str
     key: str
     ca: str | None
-    """Who vouches for the other end; None: nobody has to."""
+    """CA for verifying the remote side's certificate. None means that no certificate is required."""
 
 
 def unknown_key(key: str, source: str, known: Iterable[str]) -> NoReturn:
-    """Refuse a name that is no setting, and say which one may have been meant."""
+    """Raise ConfigError for an unknown setting, suggesting the closest valid name."""
     near = difflib.get_close_matches(key.replace("_", "-"), list(known), n=1)
     hint = f"; did you mean {near[0]!r}?" if near else ""
     raise ConfigError(f"{source}: unknown setting {key!r}{hint}")
@@ -294,7 +316,7 @@ def parse_address(text: str) -> Address:
 
 
 def parse_duration(text: str, most_days: int = 1) -> float:
-    """Return a duration in seconds, which must be positive and at most ``most_days`` days. Raises ValueError."""
+    """Parse a duration into seconds. It must be positive and at most ``max_days`` days. Raises ValueError."""
     seconds = parse_seconds(text)
     if not 0 < seconds <= most_days * DAY_S:
         raise ValueError(f"{text!r} must be more than zero and at most {f'{most_days}d' if most_days > 1 else '24h'}")

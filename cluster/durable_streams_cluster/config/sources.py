@@ -1,8 +1,8 @@
-"""What a program was told, by whom: flags, environment and file as texts by setting, before anything is made of them.
+"""Merging of flags, environment variables and the TOML file into one raw value per setting.
 
-One setting has one name, spelled four ways: ``--long-poll-timeout`` on the command line,
-``DURABLE_STREAMS_LONG_POLL_TIMEOUT`` in the environment, ``long-poll-timeout`` in the TOML file, and a default. The
-first of them that is given wins. Pure: the texts are arguments.
+In order of precedence, a value comes from a flag (``--long-poll-timeout``), the environment
+(``DURABLE_STREAMS_LONG_POLL_TIMEOUT``), the TOML file (``long-poll-timeout``) or the default. This module does no I/O;
+the caller passes in all three sources.
 """
 
 import difflib
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """One setting's text and who gave it, e.g. ``flag --http``."""
+    """A setting's unparsed text and its source, such as ``flag --http``."""
 
     key: str
     text: str
@@ -46,17 +46,17 @@ def resolve(
     file_text: str | None,
     file_name: str,
 ) -> dict[str, Given]:
-    """Every setting's text and who gave it.
+    """Return the unparsed value of every setting, taken from the source with the highest precedence.
 
     Args:
-        settings: Those that there are.
-        argv_values: Flags, by setting (``data-dir``).
-        environ: The environment, with names of others in it.
-        file_text: The TOML file; None: there is none.
-        file_name: What it is called, for errors.
+        settings: The settings to resolve.
+        argv_values: Flag values, keyed by setting name (``data-dir``).
+        environ: The process environment. Unrelated variables are ignored.
+        file_text: Content of the TOML file, or None if there is no file.
+        file_name: Name of the file, for error messages.
 
     Raises:
-        ConfigError: a flag or a key of the file is no setting, or the file is no TOML.
+        ConfigError: A flag or file key is unknown, or the file is not valid TOML.
     """
     by_key = {setting.key: setting for setting in settings}
     for key in argv_values:
@@ -68,7 +68,7 @@ def resolve(
         key, env = setting.key, setting.env
         if key in argv_values:
             values[key] = Given(key, argv_values[key], f"flag --{key}")
-        elif environ.get(env):  # Empty counts as not given: charts and compose files cannot leave a variable out.
+        elif environ.get(env):  # Empty means unset: charts and Compose files cannot omit a variable.
             values[key] = Given(key, environ[env], f"environment {env}")
         elif key in from_file:
             values[key] = Given(key, from_file[key], f"file {file_name}")
@@ -78,7 +78,11 @@ def resolve(
 
 
 def by_program(settings: Sequence[Setting], arguments: Mapping[str, object]) -> dict[str, Given]:
-    """The same of what a program gives, by setting, as values of the file. Raises ConfigError: one has another type."""
+    """Return the unparsed value of every setting from Python arguments, typed as in the TOML file.
+
+    Raises:
+        ConfigError: An argument has the wrong type.
+    """
     values: dict[str, Given] = {}
     for setting in settings:
         values[setting.key] = Given(setting.key, setting.default, "default")
@@ -89,7 +93,7 @@ def by_program(settings: Sequence[Setting], arguments: Mapping[str, object]) -> 
 
 
 def to_toml(values: Iterable[Given], by_key: Mapping[str, Setting]) -> str:
-    """Write the effective settings as a file that ``resolve`` accepts, each with where it came from."""
+    """Format the effective settings as TOML that ``resolve`` accepts, with each source in a comment."""
     rows: list[tuple[str, str]] = []
     table = ""
     for given in values:
@@ -99,7 +103,7 @@ def to_toml(values: Iterable[Given], by_key: Mapping[str, Setting]) -> str:
             table = section
         text = given.text
         if text and by_key[given.key].kind == "secret":
-            rows.append((f"# {name} is set, and not shown", given.source))
+            rows.append((f"# {name} is set (redacted)", given.source))
             continue
         switch = by_key[given.key].kind == "switch"
         quoted = str(parse_switch(text)).lower() if switch else json.dumps(text, ensure_ascii=False)
@@ -112,10 +116,10 @@ def _read_file(text: str, name: str, by_key: Mapping[str, Setting]) -> dict[str,
     """Return the file's settings as text, so that one parser serves every source. Unknown keys are errors."""
     try:
         document = tomllib.loads(text)
-    except ValueError as error:  # TOMLDecodeError is one, and so is a number of thousands of digits
-        raise ConfigError(f"file {name}: not TOML: {error}") from error
+    except ValueError as error:  # Covers TOMLDecodeError, and integers with thousands of digits.
+        raise ConfigError(f"file {name}: invalid TOML: {error}") from error
     except RecursionError as error:
-        raise ConfigError(f"file {name}: not TOML: nested too deeply") from error
+        raise ConfigError(f"file {name}: invalid TOML: nested too deeply") from error
     flat: dict[str, object] = {}
     for key, value in document.items():
         if isinstance(value, dict) and not (key in by_key and by_key[key].kind == "rules"):
@@ -131,7 +135,7 @@ def _read_file(text: str, name: str, by_key: Mapping[str, Setting]) -> dict[str,
 
 
 def _text(setting: Setting, value: object, source: str) -> str:
-    """A value as the text that one parser reads, wherever it comes from. Raises ConfigError: it has another type."""
+    """Convert a TOML value to the text form that the parsers read. Raises ConfigError if its type is wrong."""
     match setting.kind, value:
         case "switch", bool():
             return "true" if value else "false"
@@ -140,7 +144,7 @@ def _text(setting: Setting, value: object, source: str) -> str:
         case "rules", dict() if all(
             isinstance(rules, dict) and all(map(_is_plain, rules.values())) for rules in value.values()
         ):
-            # [prefixes."logs/"] with a key a rule, as the text that the environment would hold.
+            # Convert [prefixes."logs/"] tables to the text form used in the environment.
             try:
                 return write_policies(value)
             except ValueError as error:
@@ -157,26 +161,29 @@ def _text(setting: Setting, value: object, source: str) -> str:
         "size": 'a string like "16MiB"',
         "rules": f'tables like [{setting.key}."logs/"]',
     }
-    shown = "something else" if setting.kind == "secret" else _shown(value)
+    shown = "a value of another type" if setting.kind == "secret" else _shown(value)
     raise ConfigError(f"{source}: {setting.key} must be {wanted.get(setting.kind, 'a string')}, not {shown}")
 
 
 def _is_plain(value: object) -> bool:
-    """Whether it is a string, or a number that TOML promises to keep (Python's parser takes any)."""
+    """Return whether the value is a string or a 64-bit integer. TOML allows no larger ones, but tomllib does."""
     return isinstance(value, str) or (isinstance(value, int) and not isinstance(value, bool) and abs(value) < 2**63)
 
 
 def _shown(value: object) -> str:
-    """A value of the file in a message: never all of a long one, and nothing that Python refuses to print."""
+    """Format a value for an error message, truncating it if it is long."""
     try:
         text = repr(value)
     except (ValueError, RecursionError):
-        return "this"
+        return "<unprintable value>"
     return text if len(text) <= 200 else f"{text[:200]}…"
 
 
 def unknown_environment(environ: Mapping[str, str]) -> tuple[str, ...]:
-    """One warning for all the names that look like ours and are not: other software may share the prefix."""
+    """Return one warning that lists unknown ``DURABLE_STREAMS_*`` variables, if there are any.
+
+    They are not errors, because other software may share the prefix.
+    """
     known = [*(setting.env for setting in (*SETTINGS, *GATEWAY_SETTINGS)), *CLIENT_ENV]
     strange = [
         name
@@ -187,43 +194,43 @@ def unknown_environment(environ: Mapping[str, str]) -> tuple[str, ...]:
         return ()
     hints = []
     for name in sorted(strange):
-        # Without the prefix, which makes all of them alike.
+        # Compare without the common prefix, which would make all names look similar.
         near = difflib.get_close_matches(name[len(ENV_PREFIX) :], [other[len(ENV_PREFIX) :] for other in known], n=1)
         hints.append(f"{name} (did you mean {ENV_PREFIX}{near[0]}?)" if near else name)
     return ("ignored unknown environment variables: " + ", ".join(hints),)
 
 
 class Values:
-    """The resolved texts, read through a parser; a broken rule becomes an error naming the setting and its source."""
+    """Typed access to the resolved settings. Errors name the setting and its source."""
 
     def __init__(self, given: Mapping[str, Given]) -> None:
-        self.given = given
+        self.raw_values = given
 
     def get(self, key: str, parse: Callable[[str], T]) -> T:
-        """The value of a setting; raises ConfigError when ``parse`` raises ValueError."""
+        """Parse a setting. Raises ConfigError if ``parse`` raises ValueError."""
         try:
             return parse(self.text(key))
         except ValueError as error:
             self.refuse(key, str(error))
 
     def text(self, key: str) -> str:
-        """What was given. Raises ConfigError: it has control characters."""
-        text = self.given[key].text
+        """Return a setting's unparsed text. Raises ConfigError if it contains control characters."""
+        text = self.raw_values[key].text
         if not text.isprintable():
             self.refuse(key, f"{text!r} has control characters")
         return text
 
     def has(self, key: str) -> bool:
-        """Whether there is such a setting, and something was given."""
-        return key in self.given and bool(self.text(key))
+        """Return whether the setting exists and is not empty."""
+        return key in self.raw_values and bool(self.text(key))
 
     def refuse(self, key: str, rule: str) -> NoReturn:
-        """Raise ConfigError: the setting breaks a rule."""
-        raise ConfigError(f"{key} ({self.given[key].source}): {rule}")
+        """Raise ConfigError for a setting that violates ``rule``."""
+        raise ConfigError(f"{key} ({self.raw_values[key].source}): {rule}")
 
 
 def parse_switch(text: str) -> bool:
-    """``true`` or ``false``, and other words for them. Raises ValueError."""
+    """Parse a boolean: true/false, 1/0, yes/no or on/off. Raises ValueError."""
     if text.lower() in ("true", "1", "yes", "on"):
         return True
     if text.lower() in ("false", "0", "no", "off"):
@@ -232,7 +239,7 @@ def parse_switch(text: str) -> bool:
 
 
 def one_of(*names: str) -> Callable[[str], str]:
-    """A parser of these words, in lower case. It raises ValueError."""
+    """Return a case-insensitive parser that accepts only ``names`` and raises ValueError otherwise."""
 
     def parse(text: str) -> str:
         if text.lower() not in names:
@@ -243,7 +250,7 @@ def one_of(*names: str) -> Callable[[str], str]:
 
 
 def number(least: int, most: int) -> Callable[[str], int]:
-    """A parser of whole numbers between these. It raises ValueError."""
+    """Return a parser that accepts integers in the inclusive range and raises ValueError otherwise."""
 
     def parse(text: str) -> int:
         if not re.fullmatch(r"[0-9]{1,9}", text) or not least <= int(text) <= most:
@@ -254,19 +261,20 @@ def number(least: int, most: int) -> Callable[[str], int]:
 
 
 def items(text: str) -> list[str]:
-    """What stands between commas."""
+    """Split a comma-separated list and strip whitespace from the items."""
     return [item.strip() for item in text.split(",")] if text.strip() else []
 
 
 def parse_url(text: str) -> str | None:
-    """``http(s)://HOST[:PORT][/PATH]`` without a slash at its end; None for nothing. Raises ValueError."""
+    """Parse ``http(s)://HOST[:PORT][/PATH]`` and strip trailing slashes. Return None if empty. Raises ValueError."""
     if not text:
         return None
     if not re.fullmatch(r"[!-~]+", text) or set(text) & set('"<>\\^`{|}'):
-        raise ValueError(f"{text!r} has a character that a URL writes as %XX")  # it becomes part of Location
+        # The URL ends up in Location headers.
+        raise ValueError(f"{text!r} has a character that must be percent-encoded")
     url = urlsplit(text)
     if url.scheme not in ("http", "https") or not url.hostname or url.query or url.fragment or "@" in url.netloc:
         raise ValueError(f"{text!r} is not http(s)://HOST[:PORT][/PATH]")
     parse_host(url.hostname)
-    url.port  # noqa: B018  # raises ValueError when it is no port
+    url.port  # noqa: B018  # Raises ValueError if the port is invalid.
     return text.rstrip("/")

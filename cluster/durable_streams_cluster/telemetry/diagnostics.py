@@ -14,16 +14,23 @@ from types import FrameType
 
 DISTRIBUTION = "durable-streams-cluster"
 PART_BYTES = 160 * 1024
-"""Of one text; the newest, where it is more."""
+"""Maximum size of one report. A longer report is truncated from the start."""
 MAX_TASKS = 500
 DEPTH = 6
-"""Calls that are shown of each task and thread."""
+"""Number of stack frames listed per task and thread."""
 
 
-async def gathered(parts: Mapping[str, Callable[[], str]], slow: Mapping[str, Callable[[], str]]) -> dict[str, str]:
-    """What each has to say, or why it cannot, and of what is too long the end. ``slow`` ones are asked in a thread."""
-    said = {name: _asked(part) for name, part in parts.items()}
-    for name, part in slow.items():
+async def gathered(
+    reports: Mapping[str, Callable[[], str]], blocking_reports: Mapping[str, Callable[[], str]]
+) -> dict[str, str]:
+    """Generate each named report, truncated to ``MAX_REPORT_BYTES``. A failed report contains its error instead.
+
+    Args:
+        reports: Report generators that run on the event loop.
+        blocking_reports: Report generators that run in a worker thread.
+    """
+    said = {name: _asked(part) for name, part in reports.items()}
+    for name, part in blocking_reports.items():
         said[name] = await asyncio.to_thread(_asked, part)
     return {name: _end(text) for name, text in said.items()}
 
@@ -31,8 +38,8 @@ async def gathered(parts: Mapping[str, Callable[[], str]], slow: Mapping[str, Ca
 def _asked(part: Callable[[], str]) -> str:
     try:
         return part()
-    except Exception as error:  # it is asked when something is wrong
-        return f"cannot be told: {type(error).__name__}: {error}\n"
+    except Exception as error:  # Diagnostics are requested when something is already broken.
+        return f"failed to generate report: {type(error).__name__}: {error}\n"
 
 
 def _end(text: str) -> str:
@@ -43,7 +50,7 @@ def _end(text: str) -> str:
 
 
 def process() -> str:
-    """What this runs on, as JSON."""
+    """Return the process's platform, resource usage and package versions as JSON."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     facts = {
         "pid": os.getpid(),
@@ -61,10 +68,10 @@ def process() -> str:
 
 
 def _packages() -> dict[str, str]:
-    """Versions of this distribution and of what it needs."""
+    """Return the installed versions of this distribution and its dependencies."""
     try:
         needs = importlib.metadata.requires(DISTRIBUTION) or []
-    except importlib.metadata.PackageNotFoundError:  # run from its sources
+    except importlib.metadata.PackageNotFoundError:  # Running from a source checkout.
         return {}
     names = {DISTRIBUTION, *(need.split(";")[0].split("[")[0].split("<")[0].split(">")[0].strip() for need in needs)}
     found = {}
@@ -72,12 +79,12 @@ def _packages() -> dict[str, str]:
         try:
             found[name] = importlib.metadata.version(name)
         except importlib.metadata.PackageNotFoundError:
-            continue  # of an extra that is not installed
+            continue  # Belongs to an extra that is not installed.
     return found
 
 
 def tasks() -> str:
-    """Where each task waits, of very many the first, and what each thread does."""
+    """Return the stack traces of up to ``MAX_TASKS`` asyncio tasks, and of all threads."""
     names = {each.ident: each.name for each in threading.enumerate()}
     lines: list[str] = []
     waiting = asyncio.all_tasks()
@@ -95,6 +102,6 @@ def tasks() -> str:
 
 
 def _where(frame: FrameType) -> str:
-    # By hand: what the library has for it takes no frame without a line, and there are such.
+    # The traceback module fails on frames that have no line number, so format the frame here.
     code = frame.f_code
     return f"  {code.co_filename}:{frame.f_lineno or '?'} {code.co_qualname}"

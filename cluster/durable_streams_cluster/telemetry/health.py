@@ -1,8 +1,8 @@
 """The ops listener: ``/livez``, ``/readyz`` and ``/metrics``, as a small ASGI application.
 
-``/livez`` answers as long as the event loop turns: an orchestrator restarts the process when it does not. ``/readyz``
-asks the checks it was given and is 503 while one of them says no: traffic goes elsewhere, nobody is restarted.
-``?verbose`` lists the checks; what is listed is for operators, so this listener is not for the public.
+``/livez`` succeeds as long as the event loop is responsive; otherwise an orchestrator restarts the process. ``/readyz``
+returns 503 while any readiness check fails, which diverts traffic without causing a restart. ``?verbose`` lists every
+check with details meant for operators, so do not expose this listener publicly.
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, MutableMapping
@@ -12,7 +12,7 @@ from urllib.parse import parse_qs
 from durable_streams_cluster.telemetry.metrics import CONTENT_TYPE, Metric, Metrics, gauge
 
 Check = Callable[[], tuple[bool, str]]
-"""Returns whether all is well, and a few words on it. Called on each probe: quick, and without waiting."""
+"""A health check that returns whether it passed and a short detail. It runs on every probe and must not block."""
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -29,7 +29,7 @@ _SECURITY = [
 
 
 class HealthApp:
-    """Answers probes and scrapes. ``ready`` are the checks of ``/readyz`` by name, ``live`` those of ``/livez``."""
+    """ASGI application for probes and scrapes. ``ready`` and ``live`` map check names to checks."""
 
     def __init__(self, ready: Mapping[str, Check], metrics: Metrics, live: Mapping[str, Check] | None = None) -> None:
         self._checks = {"/readyz": ready, "/livez": live or {}}
@@ -37,7 +37,7 @@ class HealthApp:
         metrics.register(self._collect_metrics)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request (ASGI)."""
+        """Handle one ASGI request."""
         if scope["type"] != "http":
             raise NotImplementedError(scope["type"])
         status, content_type, body = self._answer(scope["method"], scope["path"], scope["query_string"])
@@ -59,7 +59,7 @@ class HealthApp:
 
     def _answer(self, method: str, path: str, query: bytes) -> tuple[int, str, bytes]:
         if path not in self._checks and path != "/metrics":
-            return 404, _TEXT, b"here are /livez, /readyz and /metrics\n"
+            return 404, _TEXT, b"not found; try /livez, /readyz or /metrics\n"
         if method not in ("GET", "HEAD"):
             return 405, _TEXT, b"method not allowed\n"
         if path == "/metrics":
@@ -69,12 +69,12 @@ class HealthApp:
 
 
 def shown(checks: Mapping[str, Check]) -> str:
-    """What ``/readyz?verbose`` says."""
+    """Run the checks and return the text of ``/readyz?verbose``."""
     return _report(checks, verbose=True)[2].decode()
 
 
 def failing(checks: Mapping[str, Check]) -> list[str]:
-    """Return the checks that say no, with their words."""
+    """Run the checks and return ``name: detail`` for each one that fails."""
     return [f"{name}: {detail}" for name, ok, detail in _results(checks) if not ok]
 
 
@@ -87,12 +87,12 @@ def _report(checks: Mapping[str, Check], verbose: bool) -> tuple[int, str, bytes
 
 
 def _results(checks: Mapping[str, Check]) -> list[tuple[str, bool, str]]:
-    """Run every check: with one that failed, an operator wants to see the others as well."""
+    """Run every check, even after a failure, so that the operator sees all results."""
     return [(name, *_run(check)) for name, check in checks.items()]
 
 
 def _run(check: Check) -> tuple[bool, str]:
     try:
         return check()
-    except Exception as error:  # a broken check is a failed check, not a broken probe
+    except Exception as error:  # A check that raises counts as failed; the probe itself must still respond.
         return False, f"{type(error).__name__}: {error}"

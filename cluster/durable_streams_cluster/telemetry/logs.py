@@ -1,7 +1,8 @@
-"""One line a record, for people or for machines; set up once, by ``cli``.
+"""Log formatting, as one text or JSON line per record. ``cli`` configures it once at startup.
 
-A log line carries what clients sent (paths, headers), so no value may forge a second line or move a terminal's cursor:
-every control character leaves escaped, in both formats. Facts go in ``extra={"fields": {...}}``, not into the sentence.
+Records contain client input such as paths and headers. Both formats therefore escape all control characters, so that a
+value cannot forge a log line or control a terminal. Log a constant message, and put variable data in ``extra={"fields":
+{...}}``.
 """
 
 import json
@@ -18,28 +19,28 @@ _UNSAFE = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028\u2029\u202a-\u
 
 
 RECENT_LINES, RECENT_CHARS = 2000, 2000
-"""Lines that are kept in memory, and of each."""
+"""Number of lines kept in memory, and the maximum length of each."""
 
 
 class Recent(logging.Handler):
-    """Keeps the newest lines, for ``admin doctor``."""
+    """A ring buffer of recent log lines, for ``admin doctor``."""
 
     def __init__(self) -> None:
         super().__init__()
         self.lines: deque[str] = deque(maxlen=RECENT_LINES)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """See :class:`logging.Handler`."""
+        """Format the record and append it to the buffer."""
         try:
             self.lines.append(self.format(record)[:RECENT_CHARS])
-        except Exception:  # whatever somebody logs
+        except Exception:  # Formatting a record can raise anything.
             self.handleError(record)
 
 
 def recent() -> str:
-    """The newest lines of this process; empty where its logging is not ours (an embedded node)."""
+    """Return the recent log lines, or an empty string if :func:`configure` was not called (embedded node)."""
     found = [handler.lines for handler in logging.getLogger().handlers if isinstance(handler, Recent)]
-    # A copy first: other threads log meanwhile.
+    # Iterate over a copy, because other threads may log concurrently.
     return "".join(f"{line}\n" for lines in found for line in list(lines))
 
 
@@ -56,7 +57,7 @@ def configure(style: str, level: str, stream: TextIO | None = None) -> None:
 
 
 def escape(text: str) -> str:
-    r"""Return ``text`` with everything that a terminal or a line reader would obey written as ``\n``, ``\x1b``, ..."""
+    r"""Escape characters that a terminal or line reader would interpret, as ``\n``, ``\x1b`` and so on."""
     return _UNSAFE.sub(lambda match: match[0].encode("unicode_escape").decode("ascii"), text)
 
 
@@ -70,10 +71,10 @@ def _fields(record: logging.LogRecord) -> Mapping[str, object]:
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line, ASCII only: ``time``, ``level``, ``logger``, ``message``, fields, ``exception``."""
+    """Formatter for ASCII JSON lines: ``time``, ``level``, ``logger``, ``message``, the fields, ``exception``."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """See :class:`logging.Formatter`."""
+        """Format the record as one JSON object."""
         line: dict[str, object] = {
             "time": _time(record),
             "level": record.levelname.lower(),
@@ -81,17 +82,17 @@ class JsonFormatter(logging.Formatter):
             "message": record.getMessage(),
         }
         for name, value in _fields(record).items():
-            line.setdefault(name, value)  # A field cannot pose as one of ours.
+            line.setdefault(name, value)  # A field must not overwrite a standard key.
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         return json.dumps(line, default=str)
 
 
 class TextFormatter(logging.Formatter):
-    """``12:00:00.000Z INFO logger: message key=value``; a traceback follows as indented lines."""
+    """Formatter for ``TIME LEVEL logger: message key=value``. A traceback follows as indented lines."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """See :class:`logging.Formatter`."""
+        """Format the record as text."""
         words = [_time(record), f"{record.levelname:<7}", f"{record.name.removeprefix('durable_streams_cluster.')}:"]
         words.append(escape(record.getMessage()))
         words += [f"{escape(str(name))}={escape(str(value))}" for name, value in _fields(record).items()]

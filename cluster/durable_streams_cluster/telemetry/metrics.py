@@ -29,7 +29,7 @@ LAG_BUCKETS_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0)
 METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 
 Collector = Callable[[], Iterable[Metric]]
-"""Returns the current metric families of one subsystem. Called on every scrape, so it must not block."""
+"""A function that yields one subsystem's metric families. It runs on every scrape and must not block."""
 
 Samples = float | Mapping[str, float] | Mapping[tuple[str, str], float]
 """One unlabelled value, or values by label value (by pair of label values if there are two labels)."""
@@ -98,11 +98,11 @@ class Histogram:
 
 
 class Metrics:
-    """The metrics registry of one node or gateway, and its hot-path counters."""
+    """The metrics registry of a node or gateway, and its hot-path counters."""
 
     def __init__(self) -> None:
         self.http_requests: defaultdict[tuple[str, int], int] = defaultdict(int)
-        """By method and status. Update it through :meth:`request`, which bounds the label values."""
+        """Requests by method and status. Update it through :meth:`count_request`, which bounds the label values."""
         self.grpc_calls: defaultdict[tuple[str, str], int] = defaultdict(int)
         """Completed client calls, by method and status code."""
         self.wal_syncs = 0
@@ -118,7 +118,7 @@ class Metrics:
         self._collectors.append(collector)
 
     def request(self, method: str, status: int) -> None:
-        """Count one answered HTTP request. Unknown methods share the label value ``other``."""
+        """Count one completed HTTP request. Unknown methods share the label value ``other``."""
         self.http_requests[method if method in METHODS else "other", status] += 1
 
     def render(self) -> bytes:
@@ -144,7 +144,7 @@ class Metrics:
 
 
 class GcPauseMonitor:
-    """Records the process's garbage collection pauses in a histogram, between ``start`` and ``stop``."""
+    """Recorder of the process's garbage collection pauses, active between ``start`` and ``stop``."""
 
     def __init__(self, steady_ns: Callable[[], int], seconds: Histogram) -> None:
         self._steady_ns = steady_ns

@@ -1,7 +1,7 @@
-"""Traces: what took how long on the way of one request, as spans of OpenTelemetry. The door to it.
+"""Creation of OpenTelemetry spans.
 
-Loaded only where traces are asked for (``tracing``). Where spans go is not its business: processes of ours have
-``otlp_exporter``, and an embedded node leaves that to its program.
+``tracing`` imports this module only if tracing is enabled. Export is configured elsewhere: by ``otlp_exporter`` in a
+node or gateway process, and by the host application for an embedded node.
 """
 
 import contextlib
@@ -18,25 +18,25 @@ __all__ = ["Span", "Traces"]
 Attributes = Mapping[str, str | int]
 
 HEADERS = (b"traceparent", b"tracestate")
-"""Of a request that is part of a trace (W3C Trace Context)."""
+"""Request headers that propagate a trace (W3C Trace Context)."""
 _propagator = TraceContextTextMapPropagator()
 
 
 class Traces:
-    """Spans of one process. A trace that is not kept costs little: nothing below its first span is made."""
+    """The span factory of a process. Unsampled traces are cheap, because no child spans are created for them."""
 
     def __init__(self, provider: TracerProvider | None = None) -> None:
-        """``provider`` takes the spans; None: the one of the process, be it ours or its program's."""
+        """Create spans with ``provider``, or with the global tracer provider if it is None."""
         self._tracer = trace.get_tracer("durable-streams-cluster", __version__, provider)
 
     def request(self, name: str, headers: Iterable[tuple[bytes, bytes]], attributes: Attributes) -> Span:
-        """Begin the span of a request over HTTP, in the trace that its headers name, if they do."""
+        """Start the span of an HTTP request, continuing the trace in its headers if there is one."""
         carrier = {key.decode(): value.decode("latin-1") for key, value in headers if key in HEADERS}
         parent = _propagator.extract(carrier) if carrier else None
         return self._tracer.start_span(name, parent, SpanKind.SERVER, attributes)
 
     def operation(self, name: str, attributes: Attributes) -> Span | None:
-        """Begin the span of what is asked for in the present context; None: nobody keeps that trace."""
+        """Start the span of an operation in the current context. Return None if the trace is not sampled."""
         asked = trace.get_current_span().get_span_context()
         if not asked.trace_flags.sampled:
             return None
@@ -44,12 +44,12 @@ class Traces:
         return self._tracer.start_span(name, None, kind, attributes)
 
     def step(self, name: str, of: Span) -> Span:
-        """Begin a part of a span."""
+        """Start a child span of ``parent``."""
         return self._tracer.start_span(name, trace.set_span_in_context(of))
 
     @contextlib.contextmanager
     def below(self, parent: Span | str) -> Iterator[None]:
-        """What is asked for in this block is part of ``parent``: a span, or a ``traceparent`` from elsewhere."""
+        """Make ``parent``, a span or a remote ``traceparent`` value, the parent of spans started in the block."""
         if isinstance(parent, str):
             token = context.attach(_propagator.extract({"traceparent": parent}))
         else:

@@ -1,7 +1,7 @@
-"""Where spans of this process go: by OTLP, as the variables say that every program with OpenTelemetry reads.
+"""Span export over OTLP, configured by the standard OpenTelemetry environment variables.
 
-``OTEL_EXPORTER_OTLP_ENDPOINT`` (http://localhost:4317), ``OTEL_TRACES_SAMPLER`` (all, but what its caller does not
-keep), ``OTEL_SERVICE_NAME`` and the like.
+These include ``OTEL_EXPORTER_OTLP_ENDPOINT`` (default http://localhost:4317), ``OTEL_TRACES_SAMPLER`` (by default,
+every trace is sampled unless the caller decided otherwise) and ``OTEL_SERVICE_NAME``.
 """
 
 import threading
@@ -14,14 +14,14 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
 LAST_S = 1.0
-"""How long a process that ends waits for its last spans to leave; whoever takes them may be gone."""
+"""Time allowed for flushing spans at shutdown. It is short because the collector may be down."""
 
 
 def export(service: str) -> Callable[[], None]:
-    """Let spans leave; ``service`` is what the process is called, unless the variables say otherwise.
+    """Start exporting spans under the name ``service``, unless the environment overrides that name.
 
     Returns:
-        What ends that, once the last spans have left or ``LAST_S`` have passed.
+        A function that flushes pending spans for up to ``FLUSH_TIMEOUT_S`` and then stops the export.
     """
     resource = Resource.create({"service.name": service}).merge(OTELResourceDetector().detect())
     provider, exporter = TracerProvider(resource=resource, shutdown_on_exit=False), OTLPSpanExporter()
@@ -29,10 +29,10 @@ def export(service: str) -> Callable[[], None]:
     trace.set_tracer_provider(provider)
 
     def end() -> None:
-        ending = threading.Thread(target=provider.shutdown, name="last spans", daemon=True)
+        ending = threading.Thread(target=provider.shutdown, name="otlp-flush", daemon=True)
         ending.start()
         ending.join(LAST_S)
         if ending.is_alive():
-            exporter.shutdown()  # It would try again and again.
+            exporter.shutdown()  # Abort the exporter's retries.
 
     return end

@@ -1,4 +1,4 @@
-# Behind a Gateway of the Gateway API, on IPv6.
+# Exposed through the Kubernetes Gateway API, on IPv6.
 image: {repository: registry.example.com/durable-streams}
 auth: {allowUnauthenticated: true}
 bindHost: "[::]"

@@ -1,4 +1,4 @@
-# Five nodes, gateways that scale, an ingress with a certificate, and all that watches it.
+# Five nodes, autoscaled gateways, an Ingress with a certificate, and full monitoring.
 image: {repository: registry.example.com/durable-streams, tag: "1.2.3", pullPolicy: Always}
 imagePullSecrets: [{name: registry}]
 auth: {allowUnauthenticated: true}
@@ -44,4 +44,4 @@ extraObjects:
   - apiVersion: v1
     kind: ConfigMap
     metadata: {name: '{{ include "ds.fullname" . }}-extra'}
-    data: {of: "{{ .Chart.Name }}"}
+    data: {chart: "{{ .Chart.Name }}"}

@@ -1,3 +1,3 @@
-# The least that installs.
+# The minimal values with which the chart installs.
 image: {repository: registry.example.com/durable-streams}
 auth: {allowUnauthenticated: true}

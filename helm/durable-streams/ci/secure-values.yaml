@@ -1,4 +1,4 @@
-# Whoever asks is known, and everything is encrypted.
+# Authentication and TLS everywhere.
 image: {repository: registry.example.com/durable-streams}
 auth: {existingSecret: streams-auth}
 tls: {existingSecret: streams-tls}

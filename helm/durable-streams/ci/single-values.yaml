@@ -1,4 +1,4 @@
-# One node, which answers HTTP itself.
+# A single node that serves HTTP directly, without gateways.
 image: {repository: registry.example.com/durable-streams, digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"}
 auth: {allowUnauthenticated: true}
 nodes:

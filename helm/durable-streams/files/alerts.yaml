@@ -1,4 +1,4 @@
-# For Prometheus. A release is told by namespace and job; `pod` (or `instance`) tells which node or gateway it is.
+# Prometheus alerting rules. `namespace` and `job` identify a release; `pod` or `instance` identifies a process.
 groups:
   - name: durable-streams
     rules:
@@ -7,12 +7,12 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No node knows a leader; nothing can be written, or read.
+          summary: The cluster has no leader; reads and writes are failing.
           description: >-
-            A majority of the voters is needed. Start those that are down; see /readyz?verbose of those that run. If a majority
-            is lost for good, with its disks: durable-streams admin recover --help.
+            Electing a leader needs a quorum of voters. Start the nodes that are down, and check /readyz?verbose on the
+            others. If a majority of the disks is permanently lost, see `durable-streams admin recover --help`.
       - alert: DurableStreamsQuorumLost
-        # The second half: none is seen at all, and some were within the last hour.
+        # The `or` branch fires if no voter is up now but one was within the last hour.
         expr: >-
           count by (namespace, job) (durable_streams_raft_is_voter == 1)
           < floor(max by (namespace, job) (durable_streams_raft_voters) / 2) + 1
@@ -21,8 +21,10 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Fewer voters are seen than a majority needs, or none; nothing can be written.
-          description: durable-streams admin status says which are gone. Start them, or replace them by empty ones of their name.
+          summary: Fewer than a quorum of voters are up; writes are failing.
+          description: >-
+            Run `durable-streams admin status` to find the missing nodes. Restart them, or replace them with empty nodes
+            of the same name.
       - alert: DurableStreamsNodeMissing
         expr: >-
           count by (namespace, job) (durable_streams_raft_is_voter == 1)
@@ -30,34 +32,37 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A voter is not there, or is not seen by Prometheus.
-          description: durable-streams admin status says which.
+          summary: A voter is down or is not being scraped.
+          description: Run `durable-streams admin status` to find the missing node.
       - alert: DurableStreamsNotReady
         expr: durable_streams_ready == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ or $labels.pod $labels.instance }} is not ready: {{ $labels.check }}."
-          description: /readyz?verbose on its ops listener says why, and what to do.
+          summary: "{{ or $labels.pod $labels.instance }} is failing the {{ $labels.check }} readiness check."
+          description: Check /readyz?verbose on its ops listener for the cause and the fix.
       - alert: DurableStreamsFrequentLeaderChanges
         expr: max by (namespace, job) (increase(durable_streams_raft_leader_changes_total[15m])) > 8
         labels: {severity: warning}
         annotations:
-          summary: The lead changes again and again; each time, requests wait for about a second.
-          description: Look for nodes that are short of CPU, for disks that sync slowly, for a network that loses packets.
+          summary: The leader is changing frequently; each change stalls requests for about a second.
+          description: Check the nodes for CPU starvation, slow fsyncs and packet loss.
       - alert: DurableStreamsFollowerLagging
         expr: durable_streams_raft_follower_lag_entries > 5000 and durable_streams_raft_follower_active == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.peer }} lacks {{ $value }} log entries, and does not catch up."
-          description: Its disk or its CPU is too slow for what is written, or the disk is full; durable-streams admin status.
+          summary: "{{ $labels.peer }} is {{ $value }} log entries behind the leader and is not catching up."
+          description: >-
+            Its disk is full, or its disk or CPU is too slow for the write load. Run `durable-streams admin status`.
       - alert: DurableStreamsReplicaDivergence
         expr: sum by (namespace, job) (increase(durable_streams_raft_state_hash_mismatches_total[1h])) > 0
         labels: {severity: critical}
         annotations:
-          summary: One node shows other streams than another, though both applied the same log.
-          description: Which one is wrong, a majority says, and it is replaced. Start the nodes that are missing.
+          summary: Two nodes have different state after applying the same log.
+          description: >-
+            The diverged node is identified by majority and replaced. Start any missing nodes so that a majority can be
+            reached.
       - alert: DurableStreamsPeerDisconnected
         expr: >-
           durable_streams_peer_connected{stream="raft"} == 0
@@ -66,15 +71,19 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ or $labels.pod $labels.instance }} does not reach {{ $labels.peer }}, though all nodes run."
-          description: Its log says why, once. A network policy, a name that does not resolve, another address?
+          summary: "{{ or $labels.pod $labels.instance }} cannot reach {{ $labels.peer }}, although all voters are up."
+          description: >-
+            The node logs the cause once. Check network policies, DNS resolution and whether the peer address has
+            changed.
       - alert: DurableStreamsPeerRejected
         expr: sum by (namespace, job, reason) (increase(durable_streams_peer_rejected_total[15m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Somebody who is no member speaks to the peer listener: {{ $labels.reason }}."
-          description: A node of another cluster, one that was removed, or an old copy of a data directory; the log says who.
+          summary: "Peer connections are being rejected (reason: {{ $labels.reason }})."
+          description: >-
+            The caller may belong to another cluster, have been removed, or be running on a stale copy of its data
+            directory. The log identifies it.
       - alert: DurableStreamsSlowDisk
         expr: >-
           histogram_quantile(0.99, sum by (namespace, job, pod, instance, le)
@@ -82,15 +91,17 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One sync in a hundred takes {{ $value | humanizeDuration }} on {{ or $labels.pod $labels.instance }}."
-          description: Every append waits for a majority's disks. A node whose disk hangs gives up its lead.
+          summary: "p99 fsync latency on {{ or $labels.pod $labels.instance }} is {{ $value | humanizeDuration }}."
+          description: Every append waits for an fsync on a quorum of nodes. A leader whose disk hangs steps down.
       - alert: DurableStreamsDiskSpaceLow
         expr: durable_streams_disk_free_bytes < 3 * durable_streams_disk_reserve_bytes
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize1024 }}B are free on {{ or $labels.pod $labels.instance }}; appends end soon."
-          description: Make the volume larger, delete streams, or keep less (prefixes with retain-bytes, retain-age, ttl).
+          summary: "Only {{ $value | humanize1024 }}B of disk space is free on {{ or $labels.pod $labels.instance }}."
+          description: >-
+            Appends will soon be rejected. Expand the volume, delete streams, or reduce retention (retain-bytes,
+            retain-age or ttl in the prefixes setting).
       - alert: DurableStreamsAppendsRejected
         expr: >-
           durable_streams_disk_writes_rejected == 1
@@ -98,15 +109,17 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The disk of {{ or $labels.pod $labels.instance }}, which leads, is almost full: appends are refused."
-          description: Reads and deletes go on. Make the volume larger, or delete streams.
+          summary: "Leader {{ or $labels.pod $labels.instance }} is rejecting appends because its disk is almost full."
+          description: Reads and deletes still work. Expand the volume or delete streams.
       - alert: DurableStreamsDiskFull
         expr: durable_streams_disk_writes_rejected == 1 or durable_streams_follower_disk_full == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ or $labels.pod $labels.instance }} is almost full: it may not lead, and takes no more."
-          description: With too many like that, appends are refused. Make the volume larger, or delete streams.
+          summary: "The disk of {{ or $labels.pod $labels.instance }} is almost full."
+          description: >-
+            The node cannot accept new writes or serve them as leader. If this affects too many nodes for a quorum,
+            appends are rejected. Expand the volume or delete streams.
       - alert: DurableStreamsHighErrorRate
         expr: >-
           sum by (namespace, job) (rate(durable_streams_http_requests_total{status=~"5.."}[5m]))
@@ -114,8 +127,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests are answered 5xx."
-          description: No leader, no room, or nodes that restart; see the other alerts.
+          summary: "{{ $value | humanizePercentage }} of HTTP requests are failing with a 5xx status."
+          description: Likely causes are a missing leader, a full disk or restarting nodes. Check the other alerts.
       - alert: DurableStreamsOverloaded
         expr: >-
           sum by (namespace, job) (rate(durable_streams_http_requests_total{status="429"}[5m]))
@@ -123,8 +136,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests are refused, for more comes than can be done."
-          description: More gateways for more readers; more CPU for the node that leads, or faster disks, for more appends.
+          summary: "{{ $value | humanizePercentage }} of HTTP requests are being rejected with 429."
+          description: For read load, add gateways. For write load, give the leader more CPU or use faster disks.
       - alert: DurableStreamsHighEventLoopLag
         expr: >-
           histogram_quantile(0.99, sum by (namespace, job, pod, instance, le)
@@ -132,37 +145,43 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ or $labels.pod $labels.instance }} comes {{ $value | humanizeDuration }} late to what is due."
-          description: It is short of CPU (is it throttled?), or does too much. Elections follow.
+          summary: "p99 event loop lag on {{ or $labels.pod $labels.instance }} is {{ $value | humanizeDuration }}."
+          description: >-
+            The process is overloaded or short of CPU; check for throttling. Sustained lag causes leader elections.
       - alert: DurableStreamsClockSkew
         expr: durable_streams_wall_clock_untrusted == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ or $labels.pod $labels.instance }} was set forward, and is not believed for now."
-          description: Check the machine's time service. No Stream-Expires-At is taken for passed because of it.
+          summary: "The wall clock of {{ or $labels.pod $labels.instance }} jumped forward or disagrees with the other nodes."
+          description: >-
+            Check time synchronization (NTP) on the host. While the clock is untrusted, it does not trigger
+            Stream-Expires-At.
       - alert: DurableStreamsCertificateExpiring
         expr: durable_streams_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "A certificate of {{ or $labels.pod $labels.instance }} (for {{ $labels.listener }}) ends in {{ $value | humanizeDuration }}."
-          description: Then nobody connects any more. durable-streams secure DIR --renew makes a new one; no restart is needed.
+          summary: "The {{ $labels.listener }} certificate of {{ or $labels.pod $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          description: >-
+            TLS connections fail once it expires. Renew it with `durable-streams secure DIR --renew`; no restart is
+            needed.
       - alert: DurableStreamsBackupMissing
-        # Told by kube-state-metrics. A release of another name needs that of its CronJob here.
-        # One that never succeeded has no time of that.
+        # Requires kube-state-metrics. Adjust the pattern if your CronJob has a different name.
+        # A CronJob that has never succeeded has no success time, so its creation time is used.
         expr: >-
           time() - (kube_cronjob_status_last_successful_time{cronjob=~".*durable-streams.*-backup"}
           or kube_cronjob_created{cronjob=~".*durable-streams.*-backup"}) > 2 * 86400
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cronjob }} has made no backup for {{ $value | humanizeDuration }}."
-          description: kubectl logs of its newest job says why. Credentials that have ended, as a rule, or a place that is full.
+          summary: "{{ $labels.cronjob }} has had no successful backup for {{ $value | humanizeDuration }}."
+          description: >-
+            Check the logs of its latest Job. Common causes are expired credentials and a full backup repository.
       - alert: DurableStreamsInMemoryMode
         expr: durable_streams_storage_durable == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ or $labels.pod $labels.instance }} keeps everything in memory (--in-memory): all is lost when it ends."
-          description: Start it with --data-dir.
+          summary: "{{ or $labels.pod $labels.instance }} is running with --in-memory and will lose all data when it exits."
+          description: Run it with --data-dir instead.

@@ -1,16 +1,16 @@
-{{/* What pods and their containers may do: nothing that they need not (the "restricted" profile). */}}
-{{- define "ds.podSecurity" -}}
+{{/* Pod and container security contexts, following the "restricted" Pod Security Standard. */}}
+{{- define "ds.podSecurityContext" -}}
 {{ toYaml .Values.podSecurityContext }}
 {{- end -}}
 
-{{- define "ds.security" -}}
+{{- define "ds.containerSecurityContext" -}}
 allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true
 capabilities:
   drop: [ALL]
 {{- end -}}
 
-{{/* It goes on as before until no balancer sends anything new: its endpoint goes at the same time as it is told to end. */}}
+{{/* Keep serving until load balancers catch up: endpoint removal and pod termination start at the same time. */}}
 {{- define "ds.preStop" }}
 lifecycle:
   preStop:

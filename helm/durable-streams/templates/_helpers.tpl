@@ -1,4 +1,4 @@
-{{/* Names. The longest suffix has 16 characters, and 63 is the most that a label or a DNS name takes. */}}
+{{/* Names are truncated to 47 characters: labels and DNS names allow 63, and the longest suffix has 16. */}}
 {{- define "ds.name" -}}
 {{- default .Chart.Name .Values.nameOverride | trunc 47 | trimSuffix "-" -}}
 {{- end -}}
@@ -10,41 +10,41 @@
 {{- else if contains (include "ds.name" .) .Release.Name -}}
 {{- $name = .Release.Name -}}
 {{- end -}}
-{{- /* The name of a Service begins with a letter, and has no dot. */ -}}
+{{- /* A Service name must start with a letter and contain no dots. */ -}}
 {{- regexReplaceAll "^[0-9]" $name "r${0}" | replace "." "-" | trunc 47 | trimSuffix "-" -}}
 {{- end -}}
 
-{{- define "ds.gateway" -}}{{ include "ds.fullname" . }}-gateway{{- end -}}
-{{- define "ds.headless" -}}{{ include "ds.fullname" . }}-nodes{{- end -}}
+{{- define "ds.gatewayName" -}}{{ include "ds.fullname" . }}-gateway{{- end -}}
+{{- define "ds.headlessServiceName" -}}{{ include "ds.fullname" . }}-nodes{{- end -}}
 
-{{/* Where cert-manager puts the certificate of the ingress. */}}
-{{- define "ds.webSecret" -}}
+{{/* Name of the Secret in which cert-manager stores the Ingress certificate. */}}
+{{- define "ds.ingressSecretName" -}}
 {{ .Values.certificate.secretName | default (printf "%s-tls" (include "ds.fullname" .)) }}
 {{- end -}}
 
-{{- define "ds.serviceAccount" -}}
+{{- define "ds.serviceAccountName" -}}
 {{- default (ternary (include "ds.fullname" .) "default" .Values.serviceAccount.create) .Values.serviceAccount.name -}}
 {{- end -}}
 
-{{/* Where a node is found, but for its pod's name. */}}
-{{- define "ds.domain" -}}
-{{ include "ds.headless" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{/* DNS suffix of the nodes. A node's host name is POD.SUFFIX. */}}
+{{- define "ds.nodeDomain" -}}
+{{ include "ds.headlessServiceName" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
-{{/* Labels. What selects must never change; the component is added where it is known. */}}
-{{- define "ds.selector" -}}
+{{/* Selector labels, which must never change. Callers add the component label. */}}
+{{- define "ds.selectorLabels" -}}
 app.kubernetes.io/name: {{ include "ds.name" . | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
 {{- define "ds.labels" -}}
-{{ include "ds.selector" . }}
+{{ include "ds.selectorLabels" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service | quote }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | quote }}
 {{- end -}}
 
-{{/* Of pods that ask nodes for something, and end. */}}
+{{/* Labels of short-lived client pods, such as backups and tests. */}}
 {{- define "ds.jobLabels" -}}
 app.kubernetes.io/name: {{ printf "%s-job" (include "ds.name" .) | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -56,7 +56,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 {{- end -}}
 
-{{/* The settings of a program: a TOML file of the chart's own (.fixed) over what the user has set (.config). */}}
+{{/* Render a TOML config file. Chart-managed settings (.managed) override the user's (.config). */}}
 {{- define "ds.toml" -}}
-{{- mergeOverwrite (dict "log" (dict "format" "json")) (deepCopy .config) .fixed | toToml | trim -}}
+{{- mergeOverwrite (dict "log" (dict "format" "json")) (deepCopy .config) .managed | toToml | trim -}}
 {{- end -}}

@@ -1,5 +1,5 @@
-{{/* Which machines a pod may be on (.of: nodes or gateway), and with what priority. */}}
-{{- define "ds.placement" -}}
+{{/* Scheduling fields and pull secrets of a pod. .component is .Values.nodes or .Values.gateway. */}}
+{{- define "ds.scheduling" -}}
 {{- with .root.Values.imagePullSecrets }}
 imagePullSecrets:
   {{- toYaml . | nindent 2 }}
@@ -8,15 +8,15 @@ imagePullSecrets:
 affinity:
   {{- . | nindent 2 }}
 {{- end }}
-{{- with .of.nodeSelector }}
+{{- with .component.nodeSelector }}
 nodeSelector:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with .of.tolerations }}
+{{- with .component.tolerations }}
 tolerations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with .of.priorityClassName }}
+{{- with .component.priorityClassName }}
 priorityClassName: {{ . | quote }}
 {{- end }}
 {{- end -}}

@@ -1,4 +1,4 @@
-{{/* Files of the Secrets; read again when they change. */}}
+{{/* Mounts of the Secrets. The processes reload these files when they change. */}}
 {{- define "ds.secretMounts" -}}
 {{- if .Values.auth.existingSecret }}
 - {name: auth, mountPath: /etc/durable-streams-auth, readOnly: true}
@@ -19,7 +19,7 @@
 {{- end }}
 {{- end -}}
 
-{{/* For the programs, and for commands in a node's container: who can read these files may do everything. */}}
+{{/* Variables for the servers and for CLI commands in a node's container. Read access to these files grants full access. */}}
 {{- define "ds.secretEnv" -}}
 {{- if .Values.auth.existingSecret }}
 - {name: DURABLE_STREAMS_AUTH_FILE, value: /etc/durable-streams-auth/auth.toml}

@@ -1,6 +1,6 @@
 {{- with .Values.metrics }}
 {{- if .serviceMonitor.enabled }}
-{{- /* Only to be scraped: pods that are not ready, too. */}}
+{{- /* Headless Service for scraping only. It includes pods that are not ready. */}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,7 +12,7 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
-    {{- include "ds.selector" $ | nindent 4 }}
+    {{- include "ds.selectorLabels" $ | nindent 4 }}
   ports:
     - {name: ops, port: 4440, targetPort: ops}
 ---
@@ -29,7 +29,7 @@ spec:
   jobLabel: app.kubernetes.io/instance
   selector:
     matchLabels:
-      {{- include "ds.selector" $ | nindent 6 }}
+      {{- include "ds.selectorLabels" $ | nindent 6 }}
       app.kubernetes.io/component: ops
   endpoints:
     {{- range $component, $encrypted := dict "node" (not (empty $.Values.tls.existingSecret)) "gateway" $.Values.gateway.tls }}

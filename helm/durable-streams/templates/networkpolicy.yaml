@@ -10,24 +10,24 @@ metadata:
 spec:
   podSelector:
     matchLabels:
-      {{- include "ds.nodeSelector" $ | nindent 6 }}
+      {{- include "ds.nodeSelectorLabels" $ | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: peer}]
       from:
         - podSelector:
             matchLabels:
-              {{- include "ds.nodeSelector" $ | nindent 14 }}
+              {{- include "ds.nodeSelectorLabels" $ | nindent 14 }}
     - ports: [{port: grpc}, {port: http}]
       {{- with .clients }}
       from:
         {{- toYaml . | nindent 8 }}
         - podSelector:
             matchLabels:
-              {{- include "ds.gatewaySelector" $ | nindent 14 }}
+              {{- include "ds.gatewaySelectorLabels" $ | nindent 14 }}
         - podSelector:
             matchLabels:
-              {{- include "ds.nodeSelector" $ | nindent 14 }}
+              {{- include "ds.nodeSelectorLabels" $ | nindent 14 }}
         - podSelector:
             matchLabels:
               {{- include "ds.jobLabels" $ | nindent 14 }}
@@ -42,14 +42,14 @@ spec:
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: "{{ include "ds.gateway" $ }}"
+  name: "{{ include "ds.gatewayName" $ }}"
   labels:
     {{- include "ds.labels" $ | nindent 4 }}
     app.kubernetes.io/component: gateway
 spec:
   podSelector:
     matchLabels:
-      {{- include "ds.gatewaySelector" $ | nindent 6 }}
+      {{- include "ds.gatewaySelectorLabels" $ | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: http}]

@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: "{{ include "ds.serviceAccount" . }}"
+  name: "{{ include "ds.serviceAccountName" . }}"
   labels:
     {{- include "ds.labels" . | nindent 4 }}
   {{- with .Values.serviceAccount.annotations }}

@@ -1,4 +1,4 @@
-"""The sums behind the bounds."""
+"""The file descriptor budget."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def test_as_many_connections_as_the_files_allow(in_memory: bool, connections: in
         plan = wanted.within(files)
         assert plan.files <= files
         assert before <= plan.connections < connections
-        assert files - plan.files <= max_lingering(files) // 8 + 1, "few are left over"
+        assert files - plan.files <= max_lingering(files) // 8 + 1, "too many descriptors are left unused"
         before = plan.connections
     assert wanted.within(wanted.reserved).connections == wanted.within(0).connections == 0
 

@@ -1,4 +1,4 @@
-"""Settings of a stand-alone gateway: its own rules, and those that it has from the node."""
+"""Gateway settings, including those shared with nodes."""
 
 import pytest
 
@@ -62,15 +62,15 @@ def test_the_environment_of_a_node_beside_it_is_no_mistake() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "says"),
+    ("flags", "message"),
     [
-        ({"target": ""}, "target (flag --target): names no node: write HOST:PORT of its --grpc listener"),
-        ({"target": " "}, "names no node"),
+        ({"target": ""}, "target (flag --target): must not be empty; use the HOST:PORT of a node's --grpc listener"),
+        ({"target": " "}, "must not be empty"),
         ({"target": "a"}, "'a' is not HOST:PORT"),
         ({"target": "a:1,"}, "'' is not HOST:PORT"),
         ({"target": ":1"}, "':1' has no host"),
-        ({"target": "a:0"}, "'a:0' has no port that can be dialed"),
-        ({"target": "http://a:1"}, "'http://a:1' is a URL: a gateway speaks gRPC to nodes; write HOST:PORT"),
+        ({"target": "a:0"}, "'a:0' must have a non-zero port"),
+        ({"target": "http://a:1"}, "'http://a:1' is a URL, but gateways use gRPC; use the HOST:PORT"),
         ({"target": "a:1,https://b"}, "'https://b' is a URL"),
         ({"target": "::1:2"}, "write an IPv6 address in brackets"),
         ({"target": "a:1\x00"}, "has control characters"),
@@ -83,24 +83,24 @@ def test_the_environment_of_a_node_beside_it_is_no_mistake() -> None:
         ({"workers": ""}, "'' is not a number"),
         ({"workers": "0001999"}, "'0001999' is not a number"),
         ({"workers": "9" * 9999}, "is not a number"),
-        ({"http": "127.0.0.1:9", "ops": "127.0.0.1:9"}, "ops (flag --ops): 127.0.0.1:9 is already taken by http"),
-        ({"workers": "4", "ops": "127.0.0.1:9", "http": "127.0.0.1:12"}, "ports up to 12, and http is among them"),
-        ({"workers": "3", "ops": "127.0.0.1:65534"}, "3 workers would take ports up to 65536"),
+        ({"http": "127.0.0.1:9", "ops": "127.0.0.1:9"}, "ops (flag --ops): 127.0.0.1:9 is already used by http"),
+        ({"workers": "4", "ops": "127.0.0.1:9", "http": "127.0.0.1:12"}, "ports up to 12, which overlaps http"),
+        ({"workers": "3", "ops": "127.0.0.1:65534"}, "3 workers need ports up to 65536"),
         ({"http": "0.0.0.0:9"}, "http (flag --http): 0.0.0.0:9 can be reached by other machines"),
         ({"ops": "0.0.0.0:9"}, "ops (flag --ops): 0.0.0.0:9 can be reached by other machines"),
-        ({"max-append-bytes": "65MiB"}, "can be set to 64MiB"),
-        ({"max-append-bytes": "30MiB"}, "do not fit the memory-budget"),
-        ({"memory-budget": "1MiB"}, "at least 64MiB"),
+        ({"max-append-bytes": "65MiB"}, "exceeds the maximum of 64MiB"),
+        ({"max-append-bytes": "30MiB"}, "exceeds the in-flight limit"),
+        ({"memory-budget": "1MiB"}, "below the minimum of 64MiB"),
         ({"long-poll-timeout": "0s"}, "must be more than zero"),
         ({"public-url": "ftp://a"}, "is not http(s)://"),
         ({"data-dir": "x"}, "flag --data-dir: unknown setting 'data-dir'"),
         ({"target": "a:1", "targets": "b:1"}, "did you mean 'target'?"),
     ],
 )
-def test_what_is_refused(flags: dict[str, str], says: str) -> None:
+def test_what_is_refused(flags: dict[str, str], message: str) -> None:
     with pytest.raises(ConfigError) as refused:
         GatewayConfig.load(flags, {}, None)
-    assert says in str(refused.value)
+    assert message in str(refused.value)
 
 
 @pytest.mark.parametrize(
@@ -122,8 +122,8 @@ def test_what_is_taken(flags: dict[str, str]) -> None:
 
 @pytest.mark.parametrize("token", ["sec ret", "secret\n", "\tsecret", "sécret", "sec\x00ret"])
 def test_a_token_that_is_none_is_not_shown(token: str) -> None:
-    """As of a file that ends with a line end: the message goes to a log."""
-    with pytest.raises(ConfigError, match=r"token \(environment DURABLE_STREAMS_TOKEN\): has characters") as refused:
+    """A token read from a file often ends in a newline. The error is logged, so it must not leak the token."""
+    with pytest.raises(ConfigError, match=r"token \(environment DURABLE_STREAMS_TOKEN\): must be printable") as refused:
         load(environ={"DURABLE_STREAMS_TOKEN": token})
     assert "cret" not in str(refused.value)
     assert load(environ={"DURABLE_STREAMS_TOKEN": "abc.DEF-123_~+/="}).token == "abc.DEF-123_~+/="

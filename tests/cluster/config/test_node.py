@@ -1,4 +1,4 @@
-"""Settings: which source wins, what every kind of value may look like, and each rule between them."""
+"""Node settings: source precedence, value parsing and validation."""
 
 import re
 from collections.abc import Mapping
@@ -22,7 +22,7 @@ def load(
 
 
 def source(config: Config, key: str) -> str:
-    return next(given.source for given in config.given if given.key == key)
+    return next(value.source for value in config.raw_values if value.key == key)
 
 
 def test_defaults() -> None:
@@ -44,7 +44,7 @@ def test_defaults() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "environ", "file", "node", "told"),
+    ("flags", "environ", "file", "node", "expected_source"),
     [
         ({}, {}, None, "n1", "default"),
         ({}, {}, 'node = "f"', "f", "file node.toml"),
@@ -53,9 +53,11 @@ def test_defaults() -> None:
         ({}, {"DURABLE_STREAMS_NODE": ""}, 'node = "f"', "f", "file node.toml"),
     ],
 )
-def test_precedence(flags: dict[str, str], environ: dict[str, str], file: str | None, node: str, told: str) -> None:
+def test_precedence(
+    flags: dict[str, str], environ: dict[str, str], file: str | None, node: str, expected_source: str
+) -> None:
     config = load(flags, environ, file)
-    assert (config.node, source(config, "node")) == (node, told)
+    assert (config.node, source(config, "node")) == (node, expected_source)
 
 
 def test_every_setting_has_one_name_in_four_spellings() -> None:
@@ -91,7 +93,7 @@ def test_no_setting_has_a_name_that_kubernetes_injects() -> None:
         assert "_SERVICE_" not in setting.env
 
 
-# --- Names that are no setting.
+# --- Unknown settings.
 
 
 @pytest.mark.parametrize(
@@ -192,7 +194,7 @@ def test_addresses(text: str, address: Address) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("4437", "is not HOST:PORT"),
         ("host", "is not HOST:PORT"),
@@ -214,8 +216,8 @@ def test_addresses(text: str, address: Address) -> None:
         ("http://a:1", "brackets"),
     ],
 )
-def test_no_addresses(text: str, says: str) -> None:
-    with pytest.raises(ValueError, match=says if "|" in says else re.escape(says)):
+def test_no_addresses(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message if "|" in message else re.escape(message)):
         parse_address(text)
 
 
@@ -237,7 +239,7 @@ def test_what_an_address_reaches(host: str, loopback: bool, wildcard: bool) -> N
     assert (Address(host, 1).is_loopback, Address(host, 1).is_wildcard) == (loopback, wildcard)
 
 
-# --- Rules. Every message names the setting and who gave it.
+# --- Validation. Every error names the setting and its source.
 
 ANYONE = {"allow-unauthenticated": "true"}
 
@@ -248,15 +250,15 @@ ANYONE = {"allow-unauthenticated": "true"}
         ({"http": "4437"}, "http (flag --http): '4437' is not HOST:PORT"),
         ({"http": "0.0.0.0:1"}, "http (flag --http): 0.0.0.0:1 can be reached by other machines"),
         ({"ops": "example.com:1"}, "ops (flag --ops): example.com:1 can be reached by other machines"),
-        ({"cors-origins": "https://a/b"}, "cors-origins (flag --cors-origins): 'https://a/b' is no origin"),
-        ({"tls.cert": "a"}, "tls.key (default): is needed too: tls.cert and tls.key belong together"),
-        ({"tls.client-ca": "a"}, "tls.cert (default): is needed too"),
-        ({"tls.peer-cert": "a", "tls.peer-key": "b"}, "tls.peer-ca (default): is needed too"),
+        ({"cors-origins": "https://a/b"}, "cors-origins (flag --cors-origins): 'https://a/b' is not an origin"),
+        ({"tls.cert": "a"}, "tls.key (default): is required: TLS needs both tls.cert and tls.key"),
+        ({"tls.client-ca": "a"}, "tls.cert (default): is required"),
+        ({"tls.peer-cert": "a", "tls.peer-key": "b"}, "tls.peer-ca (default): is required"),
         (
             {"auth-file": "a", "peer": "0.0.0.0:1"},
             "peer (flag --peer): 0.0.0.0:1 can be reached by other",
         ),
-        ({"http": "127.0.0.1:4438"}, "grpc (default): 127.0.0.1:4438 is already taken by http"),
+        ({"http": "127.0.0.1:4438"}, "grpc (default): 127.0.0.1:4438 is already used by http"),
         (ANYONE | {"peer": "0.0.0.0:1"}, "advertise (default): is required, because peer listens on every"),
         (ANYONE | {"grpc": "[::]:1"}, "advertise (default): is required, because grpc listens on every"),
         ({"advertise": "0.0.0.0"}, "advertise (flag --advertise): 0.0.0.0 is a wildcard"),
@@ -273,27 +275,32 @@ ANYONE = {"allow-unauthenticated": "true"}
         ({"log.level": "loud"}, "log.level (flag --log.level): 'loud' is not one of debug, info"),
         ({"initial-cluster": "a:1"}, "initial-cluster (flag --initial-cluster): 'a:1' is not NAME=HOST"),
         ({"initial-cluster": "n1=a:1,n1=b:1"}, "initial-cluster (flag --initial-cluster): 'n1=b:1' repeats"),
-        ({"initial-cluster": "n2=a:1"}, "initial-cluster (flag --initial-cluster): names n2, and this node is n1"),
-        ({"join": "a:1", "initial-cluster": "n1=a:1"}, "join (flag --join): is for a node that asks a running cluster"),
-        ({"join": "a:1", "in-memory": "true"}, "join (flag --join): --in-memory is for one voter"),
+        (
+            {"initial-cluster": "n2=a:1"},
+            "initial-cluster (flag --initial-cluster): must include this node, n1 (--node), but lists only n2",
+        ),
+        ({"join": "a:1", "initial-cluster": "n1=a:1"}, "join (flag --join): cannot be combined with --initial-cluster"),
+        ({"join": "a:1", "in-memory": "true"}, "join (flag --join): --in-memory supports only a single node"),
         (
             {"initial-cluster": "n1=a:1,n2=b:1", "in-memory": "true"},
-            "initial-cluster (flag --initial-cluster): --in-memory is for one voter",
+            "initial-cluster (flag --initial-cluster): --in-memory supports only a single node",
         ),
         (
             {"max-append-bytes": "300MiB", "memory-budget": "1GiB"},
-            "max-append-bytes (flag --max-append-bytes): 314572800 bytes are too many: "
-            "it can be set to 64MiB (67108864 bytes) at most",
+            "max-append-bytes (flag --max-append-bytes): 314572800 bytes exceeds the maximum of 64MiB (67108864 bytes)",
         ),
-        ({"max-append-bytes": "67108865"}, "max-append-bytes (flag --max-append-bytes): 67108865 bytes are too many"),
+        (
+            {"max-append-bytes": "67108865"},
+            "max-append-bytes (flag --max-append-bytes): 67108865 bytes exceeds the maximum",
+        ),
         (
             {"max-append-bytes": "60MiB", "memory-budget": "100MiB"},
-            "max-append-bytes (flag --max-append-bytes): 62914560 bytes do not fit the memory-budget: of 104857600 "
-            "bytes 8738133 are for what is in flight",
+            "max-append-bytes (flag --max-append-bytes): 62914560 bytes exceeds the in-flight limit of 8738133 bytes; "
+            "raise memory-budget (now 104857600 bytes)",
         ),
         (
             {"memory-budget": "16MiB"},
-            "memory-budget (flag --memory-budget): 16777216 bytes are too few: at least 64MiB",
+            "memory-budget (flag --memory-budget): 16777216 bytes is below the minimum of 64MiB",
         ),
         ({"sse-lifetime": "60"}, "sse-lifetime (flag --sse-lifetime): '60' is not a duration"),
     ],
@@ -312,19 +319,19 @@ def test_rules(flags: dict[str, str], message: str) -> None:
         ("max-append-bytes = true", 'file node.toml: max-append-bytes must be a string like "16MiB", not True'),
         ("[prefixes]\na = 1", "file node.toml: prefixes must be tables like [prefixes.\"logs/\"], not {'a': 1}"),
         ("prefixes.a.ttl = 'x'", "prefixes (file node.toml): 'a': ttl: 'x' is not a duration"),
-        ("prefixes.' a'.ttl = '1s'", "prefixes (file node.toml): ' a' has ' ': write it as %20, as in a URL"),
-        ("prefixes.''.ttl = '1s'", "prefixes (file node.toml): '' is no prefix: * is every path"),
+        ("prefixes.' a'.ttl = '1s'", "prefixes (file node.toml): ' a' contains ' '; percent-encode it as %20"),
+        ("prefixes.''.ttl = '1s'", "prefixes (file node.toml): prefix must not be empty; use * to match every path"),
         ("prefixes.'a%2'.ttl = '1s'", "prefixes (file node.toml): 'a%2' has a '%' that is not followed by two"),
         ("join = [1]", "file node.toml: join must be a string or an array of strings, not [1]"),
-        ("node = ", "file node.toml: not TOML: "),
-        ("node = 'a'\nnode = 'b'", "file node.toml: not TOML: "),
-        ("join = " + "[" * 2_000, "file node.toml: not TOML: nested too deeply"),
-        ("max-append-bytes = " + "9" * 5_000, "file node.toml: not TOML: Exceeds the limit"),
+        ("node = ", "file node.toml: invalid TOML: "),
+        ("node = 'a'\nnode = 'b'", "file node.toml: invalid TOML: "),
+        ("join = " + "[" * 2_000, "file node.toml: invalid TOML: nested too deeply"),
+        ("max-append-bytes = " + "9" * 5_000, "file node.toml: invalid TOML: Exceeds the limit"),
         (
             "max-append-bytes = 0x" + "f" * 5_000,
-            'file node.toml: max-append-bytes must be a string like "16MiB", not this',
+            'file node.toml: max-append-bytes must be a string like "16MiB", not <unprintable value>',
         ),
-        ("log.format" + ".a" * 3_000 + " = 1", "file node.toml: "),  # The parser of a newer Python gives up.
+        ("log.format" + ".a" * 3_000 + " = 1", "file node.toml: "),  # Newer Pythons fail in the TOML parser.
         ("http = [" + "1," * 3_000 + "]", "file node.toml: http must be a string, not [1, 1,"),
         ("[prefixes.'a/']\nttl = 0x" + "f" * 5_000, "file node.toml: prefixes must be tables"),
         ("[prefixes.'a/']\nttl.a = 1", "file node.toml: prefixes must be tables"),
@@ -333,7 +340,7 @@ def test_rules(flags: dict[str, str], message: str) -> None:
 def test_types_in_the_file(file: str, message: str) -> None:
     with pytest.raises(ConfigError, match="^" + re.escape(message)) as refused:
         load({}, {}, file)
-    assert len(str(refused.value)) < 500, "the message repeats the file"
+    assert len(str(refused.value)) < 500, "the message must not repeat the whole file"
 
 
 def test_a_cluster_of_one_is_fine() -> None:
@@ -370,9 +377,9 @@ def test_bytes_in_flight_follow(append: str, budget: str, inflight: int) -> None
 def test_what_is_in_flight_fits_in_one_write_to_the_store() -> None:
     largest = replace(Limits(), max_inflight_bytes=MAX_INFLIGHT_BYTES)
     assert 2 * largest.max_inflight_bytes + BATCH_SLACK_BYTES <= MAX_BATCH_BYTES
-    with pytest.raises(AssertionError, match="a turn must fit in one write"):
+    with pytest.raises(AssertionError, match="a step must fit in one write batch"):
         replace(largest, max_inflight_bytes=MAX_INFLIGHT_BYTES + 1)
-    with pytest.raises(AssertionError, match="room for others"):
+    with pytest.raises(AssertionError, match="space for others"):
         replace(largest, max_append_bytes=64 * MIB + 1)
 
 
@@ -397,7 +404,7 @@ def test_times_reach_the_limits() -> None:
     assert (limits.long_poll_timeout_s, limits.sse_lifetime_s) == (0.5, 120)
 
 
-# --- What `config check` prints.
+# --- Output of `config check`.
 
 
 def test_the_effective_configuration_can_be_loaded_again() -> None:
@@ -423,7 +430,7 @@ def test_the_effective_configuration_says_where_from() -> None:
     assert "# join is not set" in rows
 
 
-# --- What a program gives.
+# --- Settings passed from Python.
 
 
 def test_arguments_are_values_of_the_file_by_setting() -> None:
@@ -431,23 +438,23 @@ def test_arguments_are_values_of_the_file_by_setting() -> None:
     arguments = {"in-memory": True, "max-append-bytes": 2 * MIB, "sse-lifetime": "5s", "node": "e"}
     config = Config.of(arguments)
     file = 'in-memory = true\nmax-append-bytes = "2MiB"\nsse-lifetime = "5s"\nnode = "e"'
-    assert replace(config, given=()) == replace(load(file=file), given=())
+    assert replace(config, raw_values=()) == replace(load(file=file), raw_values=())
     assert source(config, "max-append-bytes") == "argument max_append_bytes"
     assert source(config, "data-dir") == "default"
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         ({"in-memory": 1}, "argument in_memory: in-memory must be true or false, not 1"),
         (
             {"yjs.compaction-threshold": "100"},
-            "yjs.compaction-threshold (argument yjs.compaction_threshold): '100' is too little",
+            "yjs.compaction-threshold (argument yjs.compaction_threshold): '100' is below the minimum",
         ),
         ({"max-append-bytes": "lots"}, "max-append-bytes (argument max_append_bytes): 'lots' is not a size"),
         ({"node": None}, "argument node: node must be a string, not None"),
     ],
 )
-def test_a_wrong_argument(arguments: dict[str, object], says: str) -> None:
-    with pytest.raises(ConfigError, match=re.escape(says)):
+def test_a_wrong_argument(arguments: dict[str, object], message: str) -> None:
+    with pytest.raises(ConfigError, match=re.escape(message)):
         Config.of(arguments)

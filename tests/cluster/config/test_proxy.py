@@ -1,4 +1,4 @@
-"""What the proxy is told."""
+"""Settings of the durable proxy."""
 
 import pytest
 
@@ -35,7 +35,7 @@ def test_the_secret_is_shown_nowhere() -> None:
     config = Config.load({}, {"DURABLE_STREAMS_PROXY_SECRET": SECRET}, None)
     assert config.proxy.secrets == (SECRET,)
     assert SECRET not in config.to_toml()
-    assert "secret is set, and not shown" in config.to_toml()
+    assert "secret is set (redacted)" in config.to_toml()
     for wrong in ("too-short", f"{SECRET} x", f"{SECRET},short"):
         with pytest.raises(ConfigError, match="16 characters") as error:
             Config.load({}, {"DURABLE_STREAMS_PROXY_SECRET": wrong}, None)
@@ -44,21 +44,21 @@ def test_the_secret_is_shown_nowhere() -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "value", "words"),
+    ("key", "value", "message"),
     [
         ("allow", "api.openai.com", "is not http"),
         ("routes", "openai", "is not NAME=http"),
         ("routes", "a/b=https://c", "is not NAME=http"),
         ("routes", "a=https://c?d", "is not http"),
-        ("routes", "a=https://c,a=https://d", "is there twice"),
+        ("routes", "a=https://c,a=https://d", "duplicate route"),
         ("ttl", "31d", "at most 30d"),
         ("max-requests", "0", "from 1 to"),
         ("max-bytes", "0", "more than zero"),
     ],
 )
-def test_what_is_wrong_is_named(key: str, value: str, words: str) -> None:
+def test_what_is_wrong_is_named(key: str, value: str, message: str) -> None:
     environ = {"DURABLE_STREAMS_PROXY_SECRET": SECRET, f"DURABLE_STREAMS_PROXY_{key.upper().replace('-', '_')}": value}
-    with pytest.raises(ConfigError, match=words) as error:
+    with pytest.raises(ConfigError, match=message) as error:
         Config.load({}, environ, None)
     assert f"proxy.{key}" in str(error.value)
 

@@ -1,4 +1,4 @@
-"""What a process says of itself when it is in trouble."""
+"""Diagnostic reports on the process."""
 
 import asyncio
 import json
@@ -11,7 +11,7 @@ def test_it_says_where_its_tasks_wait_and_what_it_runs_on() -> None:
         async def waits_here() -> None:
             await asyncio.get_running_loop().create_future()
 
-        task = asyncio.create_task(waits_here(), name="a lost one")
+        task = asyncio.create_task(waits_here(), name="stuck")
         await asyncio.sleep(0)
         try:
             return await gathered({"tasks.txt": tasks}, {"process.json": process})
@@ -20,7 +20,7 @@ def test_it_says_where_its_tasks_wait_and_what_it_runs_on() -> None:
 
     found = asyncio.run(main())
     assert found["tasks.txt"].startswith("2 tasks\n")
-    assert "task a lost one\n" in found["tasks.txt"]
+    assert "task stuck\n" in found["tasks.txt"]
     assert "waits_here" in found["tasks.txt"]
     assert "thread MainThread\n" in found["tasks.txt"]
     facts = json.loads(found["process.json"])
@@ -43,4 +43,4 @@ def test_of_what_is_long_the_end_is_kept_and_what_fails_says_so() -> None:
     assert kept["log.txt"].endswith("\u00e9new")
     assert len(kept["log.txt"].encode()) <= PART_BYTES + 10
     assert (kept["short"], kept["odd"]) == ("x", "\\ud800")
-    assert kept["broken"] == "cannot be told: RuntimeError: no disk\n"
+    assert kept["broken"] == "failed to generate report: RuntimeError: no disk\n"

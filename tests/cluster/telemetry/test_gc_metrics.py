@@ -1,4 +1,4 @@
-"""Pauses of Python's search for cycles."""
+"""Measurement of garbage collection pauses."""
 
 import gc
 
@@ -12,7 +12,7 @@ def test_what_is_looked_at_seldom_is_timed_until_it_is_stopped() -> None:
     gc.collect(2)
     assert (seconds.count, round(seconds.total, 6)) == (1, 0.007)
     gc.collect(0)
-    assert seconds.count == 1, "of the youngest it is no pause"
+    assert seconds.count == 1, "generation 0 must not count as a pause"
     watch.stop()
     gc.collect(2)
     assert seconds.count == 1

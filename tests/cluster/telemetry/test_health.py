@@ -1,4 +1,4 @@
-"""The ops listener: probes, the scrape, and what it does with anything else."""
+"""The ops listener: probes, metrics and invalid requests."""
 
 import asyncio
 from typing import Any

@@ -1,4 +1,4 @@
-"""Log lines: one record, one line, whatever a client put into it."""
+"""Log formatting: each record is one line, whatever client input it contains."""
 
 import io
 import json
@@ -65,7 +65,7 @@ def test_a_closed_stream_does_not_reach_the_node() -> None:
     stream = io.StringIO()
     logs.configure("text", "info", stream)
     stream.close()
-    logging.getLogger().error("nobody hears")
+    logging.getLogger().error("discarded")
 
 
 def test_what_cannot_be_written_is_nobodys_trouble() -> None:

@@ -1,4 +1,4 @@
-"""Series: their names, what counts them, and that a scrape is what Prometheus reads."""
+"""The metrics registry and its Prometheus output."""
 
 import pytest
 from prometheus_client import REGISTRY

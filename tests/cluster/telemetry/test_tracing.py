@@ -1,4 +1,4 @@
-"""One trace from a gateway through gRPC into a node, as whoever collects traces gets it; and nodes without."""
+"""Trace export from a gateway and a node to an OTLP collector."""
 
 import sys
 import threading
@@ -33,7 +33,7 @@ TRACE = f"{7:032x}"
 
 
 class Collector(TraceServiceServicer):
-    """Keeps what it gets, by service and name."""
+    """A fake OTLP collector that stores spans by service and span name."""
 
     def __init__(self) -> None:
         self.spans: dict[tuple[str, str], Span] = {}
@@ -85,7 +85,7 @@ def test_a_trace_goes_from_a_gateway_into_the_log(tmp_path: Path, monkeypatch: p
                 assert httpx.put(url, headers=TEXT).status_code == 201
                 parent = f"00-{TRACE}-{9:016x}-01"
                 assert httpx.post(url, content=b"x", headers=TEXT | {"traceparent": parent}).status_code == 204
-        # Both have ended, and let their last spans leave before.
+        # Both processes flushed their spans before they exited.
         spans = collector.spans
         request, write = spans["front", "POST /v1/stream/{path}"], spans["durable-streams", "append"]
         assert request.parent_span_id.hex() == f"{9:016x}"

@@ -272,13 +272,13 @@ spec:
   - args:
     - 'stream=helm-test/$(date +%s)-$$
 
-      durable-streams create $stream --target "$WEB" --content-type text/plain
+      durable-streams create $stream --target "$GATEWAY_URL" --content-type text/plain
 
-      durable-streams append $stream "through the gateway, " --target "$WEB"
+      durable-streams append $stream "through the gateway, " --target "$GATEWAY_URL"
 
       durable-streams append $stream "and to the nodes" --target "$NODES"
 
-      text=$(durable-streams read $stream --target "$WEB")
+      text=$(durable-streams read $stream --target "$GATEWAY_URL")
 
       durable-streams delete $stream --target "$NODES"
 
@@ -291,7 +291,7 @@ spec:
     - sh
     - -euc
     env:
-    - name: WEB
+    - name: GATEWAY_URL
       value: http://streams-gateway.ns.svc.example.internal:80
     - name: NODES
       value: streams.ns.svc.example.internal:4438

@@ -31,7 +31,7 @@ metadata:
 ---
 apiVersion: v1
 data:
-  of: durable-streams
+  chart: durable-streams
 kind: ConfigMap
 metadata:
   name: rel-durable-streams-extra
@@ -587,13 +587,13 @@ spec:
   - args:
     - 'stream=helm-test/$(date +%s)-$$
 
-      durable-streams create $stream --target "$WEB" --content-type text/plain
+      durable-streams create $stream --target "$GATEWAY_URL" --content-type text/plain
 
-      durable-streams append $stream "through the gateway, " --target "$WEB"
+      durable-streams append $stream "through the gateway, " --target "$GATEWAY_URL"
 
       durable-streams append $stream "and to the nodes" --target "$NODES"
 
-      text=$(durable-streams read $stream --target "$WEB")
+      text=$(durable-streams read $stream --target "$GATEWAY_URL")
 
       durable-streams delete $stream --target "$NODES"
 
@@ -606,7 +606,7 @@ spec:
     - sh
     - -euc
     env:
-    - name: WEB
+    - name: GATEWAY_URL
       value: http://rel-durable-streams-gateway.ns.svc.cluster.local:80
     - name: NODES
       value: rel-durable-streams.ns.svc.cluster.local:4438

@@ -365,13 +365,13 @@ spec:
 
       stream=helm-test/$(date +%s)-$$
 
-      durable-streams create $stream --target "$WEB" --content-type text/plain
+      durable-streams create $stream --target "$GATEWAY_URL" --content-type text/plain
 
-      durable-streams append $stream "through the gateway, " --target "$WEB"
+      durable-streams append $stream "through the gateway, " --target "$GATEWAY_URL"
 
       durable-streams append $stream "and to the nodes" --target "$NODES"
 
-      text=$(durable-streams read $stream --target "$WEB")
+      text=$(durable-streams read $stream --target "$GATEWAY_URL")
 
       durable-streams delete $stream --target "$NODES"
 
@@ -388,7 +388,7 @@ spec:
       value: /etc/durable-streams-auth/auth.toml
     - name: DURABLE_STREAMS_CA
       value: /etc/durable-streams-tls/ca.crt
-    - name: WEB
+    - name: GATEWAY_URL
       value: https://rel-durable-streams-gateway.ns.svc.cluster.local:80
     - name: NODES
       value: rel-durable-streams.ns.svc.cluster.local:4438

@@ -25,7 +25,7 @@ def validate_events(command: Create | Append, policy: Policy) -> None:
     Raises:
         BadRequest: A message is not a valid change event.
     """
-    if policy.only_events and command.content_type is not None and is_json(command.content_type):
+    if policy.validate_state_events and command.content_type is not None and is_json(command.content_type):
         try:
             materialize.check(command.body)
         except ValueError as error:

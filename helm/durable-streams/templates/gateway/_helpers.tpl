@@ -1,21 +1,21 @@
-{{- define "ds.gatewaySelector" -}}
-{{ include "ds.selector" . }}
+{{- define "ds.gatewaySelectorLabels" -}}
+{{ include "ds.selectorLabels" . }}
 app.kubernetes.io/component: gateway
 {{- end -}}
 
 {{- define "ds.gatewayToml" -}}
 {{- $host := .Values.bindHost -}}
-{{- $fixed := dict "allow-unauthenticated" .Values.auth.allowUnauthenticated -}}
-{{- $_ := set $fixed "http" (printf "%s:4537" $host) -}}
-{{- $_ := set $fixed "ops" (printf "%s:4540" $host) -}}
-{{- $_ := set $fixed "target" (printf "%s.%s.svc.%s:4438" (include "ds.fullname" .) .Release.Namespace .Values.clusterDomain) -}}
-{{- $_ := set $fixed "drain-timeout" (printf "%ds" (int .Values.gateway.drainSeconds)) -}}
-{{- if .Values.tls.existingSecret }}{{ $_ := set $fixed "target-ca" "/etc/durable-streams-tls/ca.crt" }}{{ end -}}
+{{- $managed := dict "allow-unauthenticated" .Values.auth.allowUnauthenticated -}}
+{{- $_ := set $managed "http" (printf "%s:4537" $host) -}}
+{{- $_ := set $managed "ops" (printf "%s:4540" $host) -}}
+{{- $_ := set $managed "target" (printf "%s.%s.svc.%s:4438" (include "ds.fullname" .) .Release.Namespace .Values.clusterDomain) -}}
+{{- $_ := set $managed "drain-timeout" (printf "%ds" (int .Values.gateway.drainSeconds)) -}}
+{{- if .Values.tls.existingSecret }}{{ $_ := set $managed "target-ca" "/etc/durable-streams-tls/ca.crt" }}{{ end -}}
 {{- if .Values.gateway.tls -}}
-{{- $_ := set $fixed "tls" (dict "cert" "/etc/durable-streams-tls/tls.crt" "key" "/etc/durable-streams-tls/tls.key") -}}
+{{- $_ := set $managed "tls" (dict "cert" "/etc/durable-streams-tls/tls.crt" "key" "/etc/durable-streams-tls/tls.key") -}}
 {{- end -}}
-{{- with .Values.gateway.publicUrl }}{{ $_ := set $fixed "public-url" . }}{{ end -}}
-{{- include "ds.toml" (dict "config" .Values.gateway.config "fixed" $fixed) -}}
+{{- with .Values.gateway.publicUrl }}{{ $_ := set $managed "public-url" . }}{{ end -}}
+{{- include "ds.toml" (dict "config" .Values.gateway.config "managed" $managed) -}}
 {{- end -}}
 
 {{- define "ds.gatewayAffinity" -}}
@@ -29,16 +29,16 @@ podAntiAffinity:
         topologyKey: kubernetes.io/hostname
         labelSelector:
           matchLabels:
-            {{- include "ds.gatewaySelector" . | nindent 12 }}
+            {{- include "ds.gatewaySelectorLabels" . | nindent 12 }}
 {{- end -}}
 {{- end -}}
 
 {{- define "ds.gatewayPod" -}}
-serviceAccountName: "{{ include "ds.serviceAccount" . }}"
+serviceAccountName: "{{ include "ds.serviceAccountName" . }}"
 automountServiceAccountToken: false
 enableServiceLinks: false
 terminationGracePeriodSeconds: {{ add (int .Values.gateway.preStopSeconds) (int .Values.gateway.drainSeconds) 15 }}
 securityContext:
-  {{- include "ds.podSecurity" . | nindent 2 }}
-{{- include "ds.placement" (dict "root" . "of" .Values.gateway "affinity" (include "ds.gatewayAffinity" .)) }}
+  {{- include "ds.podSecurityContext" . | nindent 2 }}
+{{- include "ds.scheduling" (dict "root" . "component" .Values.gateway "affinity" (include "ds.gatewayAffinity" .)) }}
 {{- end -}}

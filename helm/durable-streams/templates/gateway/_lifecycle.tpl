@@ -1,4 +1,4 @@
-{{- define "ds.gatewayLife" -}}
+{{- define "ds.gatewayLifecycle" -}}
 {{- $scheme := .Values.gateway.tls | ternary "HTTPS" "HTTP" -}}
 startupProbe:
   httpGet: {path: /livez, port: ops, scheme: {{ $scheme }}}

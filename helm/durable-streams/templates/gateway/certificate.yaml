@@ -6,7 +6,7 @@ metadata:
   labels:
     {{- include "ds.labels" . | nindent 4 }}
 spec:
-  secretName: {{ include "ds.webSecret" . | quote }}
+  secretName: {{ include "ds.ingressSecretName" . | quote }}
   dnsNames:
     {{- toYaml .Values.certificate.dnsNames | nindent 4 }}
   issuerRef:

@@ -2,7 +2,7 @@
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: "{{ include "ds.gateway" . }}"
+  name: "{{ include "ds.gatewayName" . }}"
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: gateway
@@ -10,8 +10,8 @@ spec:
   {{- if not .Values.gateway.autoscaling.enabled }}
   replicas: {{ .Values.gateway.replicas }}
   {{- else }}
-  {{- with lookup "apps/v1" "Deployment" .Release.Namespace (include "ds.gateway" .) }}
-  # As many as there are: said by nobody, it would be one, until the autoscaler has looked.
+  {{- with lookup "apps/v1" "Deployment" .Release.Namespace (include "ds.gatewayName" .) }}
+  # Keep the current count. Without it, the Deployment would drop to one replica until the autoscaler reacts.
   replicas: {{ .spec.replicas }}
   {{- end }}
   {{- end }}
@@ -20,14 +20,14 @@ spec:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
   selector:
     matchLabels:
-      {{- include "ds.gatewaySelector" . | nindent 6 }}
+      {{- include "ds.gatewaySelectorLabels" . | nindent 6 }}
   template:
     metadata:
       labels:
         {{- with .Values.gateway.podLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-        {{- include "ds.gatewaySelector" . | nindent 8 }}
+        {{- include "ds.gatewaySelectorLabels" . | nindent 8 }}
       annotations:
         {{- with .Values.gateway.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -51,9 +51,9 @@ spec:
           ports:
             - {name: http, containerPort: 4537}
             - {name: ops, containerPort: 4540}
-          {{- include "ds.gatewayLife" . | nindent 10 }}
+          {{- include "ds.gatewayLifecycle" . | nindent 10 }}
           securityContext:
-            {{- include "ds.security" . | nindent 12 }}
+            {{- include "ds.containerSecurityContext" . | nindent 12 }}
           resources:
             {{- toYaml .Values.gateway.resources | nindent 12 }}
           volumeMounts:
@@ -63,7 +63,7 @@ spec:
       volumes:
         - name: config
           configMap:
-            name: "{{ include "ds.gateway" . }}"
+            name: "{{ include "ds.gatewayName" . }}"
         - name: tmp
           emptyDir:
             sizeLimit: 64Mi

@@ -24,6 +24,6 @@ spec:
         request: {{ .Values.httpRoute.timeout | quote }}
         backendRequest: {{ .Values.httpRoute.timeout | quote }}
       backendRefs:
-        - name: "{{ include "ds.gateway" . }}"
+        - name: "{{ include "ds.gatewayName" . }}"
           port: {{ .Values.gateway.service.port }}
 {{- end }}

@@ -27,7 +27,7 @@ spec:
             pathType: Prefix
             backend:
               service:
-                name: "{{ include "ds.gateway" $ }}"
+                name: "{{ include "ds.gatewayName" $ }}"
                 port:
                   name: http
     {{- end }}

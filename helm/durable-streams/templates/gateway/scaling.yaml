@@ -2,24 +2,24 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: "{{ include "ds.gateway" . }}"
+  name: "{{ include "ds.gatewayName" . }}"
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: gateway
 spec:
   maxUnavailable: {{ .Values.gateway.maxUnavailable }}
-  # Without a leader none is ready: machines can be emptied all the same.
+  # No gateway is ready while the cluster has no leader, and that must not block `kubectl drain`.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
-      {{- include "ds.gatewaySelector" . | nindent 6 }}
+      {{- include "ds.gatewaySelectorLabels" . | nindent 6 }}
 {{- with .Values.gateway.autoscaling }}
 {{- if .enabled }}
 ---
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
-  name: "{{ include "ds.gateway" $ }}"
+  name: "{{ include "ds.gatewayName" $ }}"
   labels:
     {{- include "ds.labels" $ | nindent 4 }}
     app.kubernetes.io/component: gateway
@@ -27,7 +27,7 @@ spec:
   scaleTargetRef:
     apiVersion: apps/v1
     kind: Deployment
-    name: "{{ include "ds.gateway" $ }}"
+    name: "{{ include "ds.gatewayName" $ }}"
   minReplicas: {{ .minReplicas }}
   maxReplicas: {{ .maxReplicas }}
   metrics:

@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: "{{ include "ds.gateway" . }}"
+  name: "{{ include "ds.gatewayName" . }}"
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: gateway
@@ -13,7 +13,7 @@ metadata:
 spec:
   type: {{ .Values.gateway.service.type }}
   selector:
-    {{- include "ds.gatewaySelector" . | nindent 4 }}
+    {{- include "ds.gatewaySelectorLabels" . | nindent 4 }}
   ports:
     - {name: http, port: {{ .Values.gateway.service.port }}, targetPort: http, appProtocol: {{ ternary "https" "http" .Values.gateway.tls }}}
 {{- end }}

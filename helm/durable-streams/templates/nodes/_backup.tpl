@@ -1,14 +1,14 @@
-{{/* The pod that makes backups, or a data directory of one: "root", "run" (a line of shell), "resources", and "claim" of that directory. */}}
-{{- define "ds.backupPod" -}}
+{{/* Pod spec for backup, restore and debug pods. Arguments: root, run (a shell command), resources, and optionally claim (mounted at /data). */}}
+{{- define "ds.maintenancePod" -}}
 {{- $ := .root -}}
 {{- $backup := $.Values.backup -}}
 restartPolicy: Never
-serviceAccountName: "{{ include "ds.serviceAccount" $ }}"
+serviceAccountName: "{{ include "ds.serviceAccountName" $ }}"
 automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
-  {{- include "ds.podSecurity" $ | nindent 2 }}
-{{- include "ds.placement" (dict "root" $ "of" $.Values.nodes) }}
+  {{- include "ds.podSecurityContext" $ | nindent 2 }}
+{{- include "ds.scheduling" (dict "root" $ "component" $.Values.nodes) }}
 containers:
   - name: backup
     image: {{ include "ds.image" $ | quote }}
@@ -27,7 +27,7 @@ containers:
     resources:
       {{- toYaml .resources | nindent 6 }}
     securityContext:
-      {{- include "ds.security" $ | nindent 6 }}
+      {{- include "ds.containerSecurityContext" $ | nindent 6 }}
     volumeMounts:
       - {name: tmp, mountPath: /tmp}
       {{- if .claim }}
@@ -51,11 +51,11 @@ volumes:
   {{- include "ds.secretVolumes" $ | nindent 2 }}
 {{- end -}}
 
-{{/* The same node first each time, if it answers: what it has given before is not stored again. */}}
+{{/* Prefer the same node every time: backups are incremental only relative to earlier backups of that node. */}}
 {{- define "ds.backupCommand" -}}
 {{- if .Values.auth.existingSecret }}
 export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --allow admin --ttl 1d)
 {{- end }}
-{{- $nodes := printf "%s-0.%s:4438,%s.%s.svc.%s:4438" (include "ds.fullname" .) (include "ds.domain" .) (include "ds.fullname" .) .Release.Namespace .Values.clusterDomain }}
+{{- $nodes := printf "%s-0.%s:4438,%s.%s.svc.%s:4438" (include "ds.fullname" .) (include "ds.nodeDomain" .) (include "ds.fullname" .) .Release.Namespace .Values.clusterDomain }}
 exec durable-streams admin backup create "$BACKUP_REPOSITORY" --target {{ $nodes }} --keep {{ .Values.backup.keep }} --rate {{ .Values.backup.rate }}
 {{- end -}}

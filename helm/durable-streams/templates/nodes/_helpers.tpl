@@ -1,29 +1,29 @@
 {{- define "ds.nodeToml" -}}
 {{- $host := .Values.bindHost -}}
-{{- $fixed := dict "data-dir" "/data" "allow-unauthenticated" .Values.auth.allowUnauthenticated -}}
+{{- $managed := dict "data-dir" "/data" "allow-unauthenticated" .Values.auth.allowUnauthenticated -}}
 {{- range $key, $port := dict "http" 4437 "grpc" 4438 "peer" 4439 "ops" 4440 -}}
-{{- $_ := set $fixed $key (printf "%s:%d" $host (int $port)) -}}
+{{- $_ := set $managed $key (printf "%s:%d" $host (int $port)) -}}
 {{- end -}}
-{{- $_ := set $fixed "drain-timeout" (printf "%ds" (int .Values.nodes.drainSeconds)) -}}
+{{- $_ := set $managed "drain-timeout" (printf "%ds" (int .Values.nodes.drainSeconds)) -}}
 {{- if .Values.tls.existingSecret -}}
 {{- $files := dict "cert" "tls.crt" "key" "tls.key" "peer-cert" "tls.crt" "peer-key" "tls.key" "peer-ca" "ca.crt" -}}
 {{- range $key, $file := $files }}{{ $_ := set $files $key (printf "/etc/durable-streams-tls/%s" $file) }}{{ end -}}
-{{- $_ := set $fixed "tls" $files -}}
+{{- $_ := set $managed "tls" $files -}}
 {{- end -}}
-{{- include "ds.toml" (dict "config" .Values.nodes.config "fixed" $fixed) -}}
+{{- include "ds.toml" (dict "config" .Values.nodes.config "managed" $managed) -}}
 {{- end -}}
 
-{{/* NAME=HOST:PORT of every node. One that is empty begins a cluster with them, or joins them if they have one. */}}
-{{- define "ds.members" -}}
+{{/* NAME=HOST:PORT of every node. An empty node bootstraps a cluster with them, or joins theirs if it exists. */}}
+{{- define "ds.initialCluster" -}}
 {{- $members := list -}}
 {{- range $ordinal := until (int .Values.nodes.replicas) -}}
 {{- $pod := printf "%s-%d" (include "ds.fullname" $) $ordinal -}}
-{{- $members = append $members (printf "%s=%s.%s:4439" $pod $pod (include "ds.domain" $)) -}}
+{{- $members = append $members (printf "%s=%s.%s:4439" $pod $pod (include "ds.nodeDomain" $)) -}}
 {{- end -}}
 {{- join "," $members -}}
 {{- end -}}
 
-{{/* What meshes and gateways take them for. */}}
+{{/* appProtocol tells service meshes and Gateway API implementations which protocol each port uses. */}}
 {{- define "ds.nodePorts" -}}
 {{- $tls := .Values.tls.existingSecret -}}
 - {name: grpc, port: 4438, targetPort: grpc, appProtocol: {{ empty $tls | ternary "kubernetes.io/h2c" "https" }}}
@@ -31,7 +31,7 @@
 {{- end -}}
 
 {{- define "ds.nodeAffinity" -}}
-{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "ds.nodeSelector" . | fromYaml)) -}}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "ds.nodeSelectorLabels" . | fromYaml)) -}}
 {{- if .Values.nodes.affinity -}}
 {{- toYaml .Values.nodes.affinity -}}
 {{- else if eq .Values.nodes.antiAffinity "hard" -}}
@@ -46,7 +46,7 @@ podAntiAffinity:
 {{- end -}}
 {{- end -}}
 
-{{- define "ds.nodeSelector" -}}
-{{ include "ds.selector" . }}
+{{- define "ds.nodeSelectorLabels" -}}
+{{ include "ds.selectorLabels" . }}
 app.kubernetes.io/component: node
 {{- end -}}

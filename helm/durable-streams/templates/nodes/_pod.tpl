@@ -1,12 +1,12 @@
 {{- define "ds.nodePod" -}}
-serviceAccountName: "{{ include "ds.serviceAccount" . }}"
+serviceAccountName: "{{ include "ds.serviceAccountName" . }}"
 automountServiceAccountToken: false
 enableServiceLinks: false
-# Until nothing new comes, then what is in flight, then to close what it stores.
+# Covers the preStop delay, the drain timeout and closing the store.
 terminationGracePeriodSeconds: {{ add (int .Values.nodes.preStopSeconds) (int .Values.nodes.drainSeconds) 40 }}
 securityContext:
-  {{- include "ds.podSecurity" . | nindent 2 }}
-{{- include "ds.placement" (dict "root" . "of" .Values.nodes "affinity" (include "ds.nodeAffinity" .)) }}
+  {{- include "ds.podSecurityContext" . | nindent 2 }}
+{{- include "ds.scheduling" (dict "root" . "component" .Values.nodes "affinity" (include "ds.nodeAffinity" .)) }}
 {{- with .Values.nodes.topologyKey }}
 topologySpreadConstraints:
   - maxSkew: 1
@@ -14,7 +14,7 @@ topologySpreadConstraints:
     whenUnsatisfiable: ScheduleAnyway
     labelSelector:
       matchLabels:
-        {{- include "ds.nodeSelector" $ | nindent 8 }}
+        {{- include "ds.nodeSelectorLabels" $ | nindent 8 }}
 {{- end }}
 {{- end -}}
 
@@ -29,7 +29,7 @@ env:
       fieldRef:
         fieldPath: metadata.name
   - name: DURABLE_STREAMS_ADVERTISE
-    value: {{ printf "$(DURABLE_STREAMS_NODE).%s" (include "ds.domain" .) | quote }}
+    value: {{ printf "$(DURABLE_STREAMS_NODE).%s" (include "ds.nodeDomain" .) | quote }}
   - name: DURABLE_STREAMS_INITIAL_CLUSTER
     valueFrom:
       configMapKeyRef:
@@ -44,13 +44,13 @@ ports:
   - {name: grpc, containerPort: 4438}
   - {name: peer, containerPort: 4439}
   - {name: ops, containerPort: 4440}
-# Answered once the log is read; a long one takes a while.
+# Succeeds once the log has been replayed, which can take a while.
 startupProbe:
   httpGet: {path: /livez, port: ops, scheme: {{ $scheme }}}
   periodSeconds: 10
   timeoutSeconds: 5
   failureThreshold: {{ .Values.nodes.startupProbe.failureThreshold }}
-# Only of this process: without a majority, on a full disk, with dead peers a restart would make it worse.
+# Checks only this process. A restart would not fix lost quorum, a full disk or dead peers; it would make them worse.
 livenessProbe:
   httpGet: {path: /livez, port: ops, scheme: {{ $scheme }}}
   periodSeconds: 10
@@ -64,7 +64,7 @@ readinessProbe:
 {{- include "ds.preStop" .Values.nodes }}
 {{- end -}}
 
-{{- define "ds.claim" -}}
+{{- define "ds.claimSpec" -}}
 accessModes:
   {{- toYaml .accessModes | nindent 2 }}
 {{- if eq .storageClass "-" }}

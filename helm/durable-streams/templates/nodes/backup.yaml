@@ -2,7 +2,7 @@
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  # Of a CronJob, 52 characters are the most.
+  # CronJob names are limited to 52 characters.
   name: "{{ include "ds.fullname" . | trunc 45 | trimSuffix "-" }}-backup"
   labels:
     {{- include "ds.labels" . | nindent 4 }}
@@ -22,5 +22,5 @@ spec:
           labels:
             {{- include "ds.jobLabels" . | nindent 12 }}
         spec:
-          {{- include "ds.backupPod" (dict "root" . "resources" .Values.backup.resources "run" (include "ds.backupCommand" . | trim)) | nindent 10 }}
+          {{- include "ds.maintenancePod" (dict "root" . "resources" .Values.backup.resources "run" (include "ds.backupCommand" . | trim)) | nindent 10 }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- include "ds.checks" . }}
+{{- include "ds.validateValues" . }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -10,7 +10,7 @@ data:
   durable-streams.toml: |
     {{- include "ds.nodeToml" . | nindent 4 }}
 ---
-{{- /* Apart from the settings, because nodes that run need not start again when others come. */}}
+{{- /* Separate from the settings, so that scaling up does not restart existing nodes. */}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -19,4 +19,4 @@ metadata:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: node
 data:
-  initial-cluster: {{ include "ds.members" . | quote }}
+  initial-cluster: {{ include "ds.initialCluster" . | quote }}

@@ -2,7 +2,7 @@
 {{- range $ordinal := until (int .Values.nodes.replicas) }}
 {{- $claim := printf "data-%s-%d" (include "ds.fullname" $) $ordinal }}
 ---
-# A shell beside the volume of a node, while no node runs. See "When a majority is lost" in the README.
+# Mounts a node's volume for offline recovery. See "When a majority is lost" in the README.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -11,6 +11,6 @@ metadata:
   labels:
     {{- include "ds.jobLabels" $ | nindent 4 }}
 spec:
-  {{- include "ds.backupPod" (dict "root" $ "resources" $.Values.nodes.resources "run" "exec sleep 1d" "claim" $claim) | nindent 2 }}
+  {{- include "ds.maintenancePod" (dict "root" $ "resources" $.Values.nodes.resources "run" "exec sleep 1d" "claim" $claim) | nindent 2 }}
 {{- end }}
 {{- end }}

@@ -9,4 +9,4 @@ spec:
   maxUnavailable: {{ .Values.nodes.maxUnavailable }}
   selector:
     matchLabels:
-      {{- include "ds.nodeSelector" . | nindent 6 }}
+      {{- include "ds.nodeSelectorLabels" . | nindent 6 }}

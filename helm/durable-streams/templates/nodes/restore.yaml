@@ -1,22 +1,22 @@
 {{- with .Values.backup.restore }}
 {{- $node := printf "%s-0" (include "ds.fullname" $) }}
-{{- $which := eq . "latest" | ternary "" (printf " --backup %s" .) }}
-{{- $run := printf "exec durable-streams admin restore \"$BACKUP_REPOSITORY\" /data --node %s%s" $node $which }}
-# The volume of the first node, made of a backup; all others join it. See "A cluster from a backup" in the README.
+{{- $backupFlag := eq . "latest" | ternary "" (printf " --backup %s" .) }}
+{{- $run := printf "exec durable-streams admin restore \"$BACKUP_REPOSITORY\" /data --node %s%s" $node $backupFlag }}
+# Restores a backup into the first node's volume; the other nodes then join it. See "A cluster from a backup" in the README.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: "data-{{ $node }}"
   namespace: {{ $.Release.Namespace | quote }}
   labels:
-    {{- include "ds.nodeSelector" $ | nindent 4 }}
+    {{- include "ds.nodeSelectorLabels" $ | nindent 4 }}
   annotations:
     helm.sh/resource-policy: keep
     {{- with $.Values.nodes.persistence.annotations }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  {{- include "ds.claim" $.Values.nodes.persistence | nindent 2 }}
+  {{- include "ds.claimSpec" $.Values.nodes.persistence | nindent 2 }}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -34,5 +34,5 @@ spec:
       labels:
         {{- include "ds.jobLabels" $ | nindent 8 }}
     spec:
-      {{- include "ds.backupPod" (dict "root" $ "resources" $.Values.nodes.resources "run" $run "claim" (printf "data-%s" $node)) | nindent 6 }}
+      {{- include "ds.maintenancePod" (dict "root" $ "resources" $.Values.nodes.resources "run" $run "claim" (printf "data-%s" $node)) | nindent 6 }}
 {{- end }}

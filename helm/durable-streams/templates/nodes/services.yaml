@@ -1,8 +1,8 @@
-{{- /* How nodes find each other: by name, and before they are ready, since they become ready together. */}}
+{{- /* Headless Service for peer discovery. It publishes unready pods, because nodes need each other to become ready. */}}
 apiVersion: v1
 kind: Service
 metadata:
-  name: "{{ include "ds.headless" . }}"
+  name: "{{ include "ds.headlessServiceName" . }}"
   labels:
     {{- include "ds.labels" . | nindent 4 }}
     app.kubernetes.io/component: node
@@ -10,13 +10,13 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
-    {{- include "ds.nodeSelector" . | nindent 4 }}
+    {{- include "ds.nodeSelectorLabels" . | nindent 4 }}
   ports:
     - {name: peer, port: 4439, targetPort: peer}
     {{- include "ds.nodePorts" . | nindent 4 }}
     - {name: ops, port: 4440, targetPort: ops}
 ---
-{{- /* For the gRPC client SDK: any node that is ready; it finds the others by itself. */}}
+{{- /* Entry point for SDK clients, which connect to any ready node and discover the others from it. */}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -31,6 +31,6 @@ metadata:
 spec:
   type: {{ .Values.nodes.service.type }}
   selector:
-    {{- include "ds.nodeSelector" . | nindent 4 }}
+    {{- include "ds.nodeSelectorLabels" . | nindent 4 }}
   ports:
     {{- include "ds.nodePorts" . | nindent 4 }}

@@ -7,8 +7,8 @@ metadata:
     app.kubernetes.io/component: node
 spec:
   replicas: {{ .Values.nodes.replicas }}
-  serviceName: "{{ include "ds.headless" . }}"
-  # All at once: the first one is ready only when a majority is.
+  serviceName: "{{ include "ds.headlessServiceName" . }}"
+  # Start all pods together, because none becomes ready until there is a quorum.
   podManagementPolicy: Parallel
   minReadySeconds: {{ .Values.nodes.minReadySeconds }}
   updateStrategy:
@@ -19,14 +19,14 @@ spec:
     {{- toYaml .Values.nodes.persistence.retentionPolicy | nindent 4 }}
   selector:
     matchLabels:
-      {{- include "ds.nodeSelector" . | nindent 6 }}
+      {{- include "ds.nodeSelectorLabels" . | nindent 6 }}
   template:
     metadata:
       labels:
         {{- with .Values.nodes.podLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-        {{- include "ds.nodeSelector" . | nindent 8 }}
+        {{- include "ds.nodeSelectorLabels" . | nindent 8 }}
       annotations:
         {{- with .Values.nodes.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -40,7 +40,7 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           {{- include "ds.nodeContainer" . | nindent 10 }}
           securityContext:
-            {{- include "ds.security" . | nindent 12 }}
+            {{- include "ds.containerSecurityContext" . | nindent 12 }}
           resources:
             {{- toYaml .Values.nodes.resources | nindent 12 }}
           volumeMounts:
@@ -60,10 +60,10 @@ spec:
     - metadata:
         name: data
         labels:
-          {{- include "ds.nodeSelector" . | nindent 10 }}
+          {{- include "ds.nodeSelectorLabels" . | nindent 10 }}
         {{- with .Values.nodes.persistence.annotations }}
         annotations:
           {{- toYaml . | nindent 10 }}
         {{- end }}
       spec:
-        {{- include "ds.claim" .Values.nodes.persistence | nindent 8 }}
+        {{- include "ds.claimSpec" .Values.nodes.persistence | nindent 8 }}

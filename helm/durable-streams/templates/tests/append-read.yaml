@@ -10,20 +10,20 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   restartPolicy: Never
-  serviceAccountName: "{{ include "ds.serviceAccount" . }}"
+  serviceAccountName: "{{ include "ds.serviceAccountName" . }}"
   automountServiceAccountToken: false
   enableServiceLinks: false
   securityContext:
-    {{- include "ds.podSecurity" . | nindent 4 }}
-  {{- include "ds.placement" (dict "root" . "of" .Values.gateway) | nindent 2 }}
+    {{- include "ds.podSecurityContext" . | nindent 4 }}
+  {{- include "ds.scheduling" (dict "root" . "component" .Values.gateway) | nindent 2 }}
   containers:
     - name: append-read
       image: {{ include "ds.image" . | quote }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       env:
         {{- include "ds.secretEnv" . | nindent 8 }}
-        - name: WEB
-          value: {{ printf "%s://%s.%s.svc.%s:%v" (ternary "https" "http" .Values.gateway.tls) (include "ds.gateway" .) .Release.Namespace .Values.clusterDomain .Values.gateway.service.port | quote }}
+        - name: GATEWAY_URL
+          value: {{ printf "%s://%s.%s.svc.%s:%v" (ternary "https" "http" .Values.gateway.tls) (include "ds.gatewayName" .) .Release.Namespace .Values.clusterDomain .Values.gateway.service.port | quote }}
         - name: NODES
           value: {{ printf "%s.%s.svc.%s:4438" (include "ds.fullname" .) .Release.Namespace .Values.clusterDomain | quote }}
       command: [sh, -euc]
@@ -33,15 +33,15 @@ spec:
           export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --allow all:helm-test/ --ttl 5m)
           {{- end }}
           stream=helm-test/$(date +%s)-$$
-          durable-streams create $stream --target "$WEB" --content-type text/plain
-          durable-streams append $stream "through the gateway, " --target "$WEB"
+          durable-streams create $stream --target "$GATEWAY_URL" --content-type text/plain
+          durable-streams append $stream "through the gateway, " --target "$GATEWAY_URL"
           durable-streams append $stream "and to the nodes" --target "$NODES"
-          text=$(durable-streams read $stream --target "$WEB")
+          text=$(durable-streams read $stream --target "$GATEWAY_URL")
           durable-streams delete $stream --target "$NODES"
           test "$text" = "through the gateway, and to the nodes"
           echo "read: $text"
       securityContext:
-        {{- include "ds.security" . | nindent 8 }}
+        {{- include "ds.containerSecurityContext" . | nindent 8 }}
       volumeMounts:
         - {name: tmp, mountPath: /tmp}
         {{- include "ds.secretMounts" . | nindent 8 }}
