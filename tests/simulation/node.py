@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.features.state.compactor import Compaction

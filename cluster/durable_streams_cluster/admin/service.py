@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.admin.checkpoint import CheckpointService, Read, Send
 from durable_streams_cluster.admin.status import StatusReporter
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.telemetry.diagnostics import gathered, process, tasks

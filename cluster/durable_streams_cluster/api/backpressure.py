@@ -24,7 +24,7 @@ class ResponseBudget:
 
     def page_bytes(self) -> int | None:
         """Return the page size to read, or None for the default."""
-        return self._limits.pressed_read_bytes if self.is_under_pressure else None
+        return self._limits.backpressure_read_bytes if self.is_under_pressure else None
 
     def page_of_at_most(self, requested: int) -> int | None:
         """Return :meth:`page_bytes`, capped at the size that the client requested (0: no cap)."""
@@ -35,7 +35,7 @@ class ResponseBudget:
         limits, unsent = self._limits, self.unsent_bytes
         if unsent < limits.max_unsent_bytes // 2:
             return True
-        return size <= limits.pressed_read_bytes or unsent + size <= limits.max_unsent_bytes
+        return size <= limits.backpressure_read_bytes or unsent + size <= limits.max_unsent_bytes
 
     def check(self, size: int) -> None:
         """Raise Overloaded unless ``size`` bytes may be sent now."""

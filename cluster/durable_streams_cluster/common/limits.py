@@ -158,7 +158,7 @@ class Limits:
     max_unsent_bytes: int = DEFAULT_MEMORY_BUDGET // 16
     """Budget for response bytes that clients have not read yet. Above half of it, backpressure applies: pages
     shrink, and clients that read nothing for one second are disconnected."""
-    pressed_read_bytes: int = 64 * KIB
+    backpressure_read_bytes: int = 64 * KIB
     """Page size under backpressure."""
     kernel_unsent_bytes: int = 16 * KIB
     """Limit on unsent bytes in a connection's kernel buffer. Without it, a stalled client would fill about 4 MB of
@@ -316,7 +316,7 @@ class PeerLimits:
     """Send queue limit per peer. The last payload may exceed it."""
     queue_payloads: int = 8192
     """Maximum number of queued payloads per stream."""
-    greeting_timeout_s: float = 2.0
+    handshake_timeout_s: float = 2.0
     """Timeout from dialing until the peer has accepted the handshake."""
     keepalive_s: float = 1.0
     keepalive_timeout_s: float = 1.5

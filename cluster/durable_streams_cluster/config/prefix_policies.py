@@ -92,7 +92,7 @@ class Policies:
 
 
 def _seconds(text: str) -> int:
-    seconds = parse_duration(text, most_days=MAX_TTL_S // _DAY_S)
+    seconds = parse_duration(text, max_days=MAX_TTL_S // _DAY_S)
     if seconds != int(seconds):
         raise ValueError(f"{text!r} must be whole seconds")
     return int(seconds)

@@ -50,7 +50,7 @@ class ProxyConfig:
             secrets,
             allow,
             routes,
-            int(values.get("proxy.ttl", partial(parse_duration, most_days=30))) or 1,
+            int(values.get("proxy.ttl", partial(parse_duration, max_days=30))) or 1,
             values.get("proxy.max-bytes", parse_size),
             values.get("proxy.max-requests", number(1, MOST_REQUESTS)),
         )

@@ -315,9 +315,9 @@ def parse_address(text: str) -> Address:
     return Address(*split_address(text))
 
 
-def parse_duration(text: str, most_days: int = 1) -> float:
+def parse_duration(text: str, max_days: int = 1) -> float:
     """Parse a duration into seconds. It must be positive and at most ``max_days`` days. Raises ValueError."""
     seconds = parse_seconds(text)
-    if not 0 < seconds <= most_days * DAY_S:
-        raise ValueError(f"{text!r} must be more than zero and at most {f'{most_days}d' if most_days > 1 else '24h'}")
+    if not 0 < seconds <= max_days * DAY_S:
+        raise ValueError(f"{text!r} must be more than zero and at most {f'{max_days}d' if max_days > 1 else '24h'}")
     return seconds

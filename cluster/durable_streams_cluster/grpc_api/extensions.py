@@ -13,8 +13,8 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.errors import NOT_JOINED
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner

@@ -10,9 +10,9 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import Answer
 from durable_streams_cluster.api.interface import Described, Page, Streams, type_of_fork
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.broadcast import ShareCall

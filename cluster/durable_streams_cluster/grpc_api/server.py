@@ -14,9 +14,9 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import GRPC_CALLS, KIB, MIB, GrpcLimits
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.grpc_api.admin_servicer import Operations, serve_admin
 from durable_streams_cluster.grpc_api.auth import CallerFactory

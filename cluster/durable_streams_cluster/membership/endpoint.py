@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Mapping, Sequence
 
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.membership.join import ClusterJoiner, JoinResult, Persist, said_of
 from durable_streams_cluster.membership.manager import MembershipManager

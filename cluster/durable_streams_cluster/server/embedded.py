@@ -13,8 +13,8 @@ from typing import Any, Self
 
 from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, Unavailable
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import BY_KEY, SETTINGS, Address, unknown_key
 from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S

@@ -8,9 +8,9 @@ from random import SystemRandom
 
 from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.limits import PeerLimits
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.config.node import Addresses, Config
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S

@@ -15,10 +15,10 @@ from durable_streams_cluster.admin.status import StatusReporter
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import DiskHangs
 from durable_streams_cluster.common.limits import GrpcLimits
 from durable_streams_cluster.common.version import __version__
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.metrics import DriverCollector

@@ -171,7 +171,7 @@ class Dialer:
     async def _session(self) -> str:
         """Dial once, and be there until the stream ends; returns why it ended."""
         self._refused = False
-        shared, timeout_s = self._shared, self._shared.limits.greeting_timeout_s
+        shared, timeout_s = self._shared, self._shared.limits.handshake_timeout_s
         try:
             made = partial(_Stream, shared.limits, self._flush)
             stream = await dial(self._address, timeout_s, made, shared.certificates)

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.admin.service import AdminService
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.replica.conf_change import Join

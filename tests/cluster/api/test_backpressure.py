@@ -14,7 +14,7 @@ from tests.cluster.http_server.harness import serving, until
 from tests.support.records import alone
 from tests.support.virtual_time_node import append, create, simulate, started
 
-LIMITS = replace(Limits(), max_unsent_bytes=100 * KIB, pressed_read_bytes=10 * KIB)
+LIMITS = replace(Limits(), max_unsent_bytes=100 * KIB, backpressure_read_bytes=10 * KIB)
 
 
 def page(size: int) -> Page:

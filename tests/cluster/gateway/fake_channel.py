@@ -13,9 +13,9 @@ from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.authenticator import Shown
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.gateway.remote import RemoteStreams
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.errors import STATUS, Failed, broken, refused

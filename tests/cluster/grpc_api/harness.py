@@ -11,9 +11,9 @@ import pytest
 from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.authenticator import Guard
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, GrpcLimits, Limits
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers

@@ -9,7 +9,7 @@ from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.common.deferred import Deferred
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_proto.v1 import streams_pb2 as pb

@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
 
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.ids import Index, NodeId, Term
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.membership.manager import MembershipManager

@@ -20,7 +20,7 @@ from tests.cluster.transport.fake_peer import Deaf, deaf_peer
 from tests.cluster.transport.harness import Loop, Node, connected, run, started
 
 SMALL = PeerLimits(raft_queue_bytes=4 * MIB, bulk_queue_bytes=4 * MIB)
-IMPATIENT = PeerLimits(greeting_timeout_s=0.2)
+IMPATIENT = PeerLimits(handshake_timeout_s=0.2)
 
 
 def numbered(count: int, start: int = 0) -> list[bytes]:

@@ -12,7 +12,7 @@ from tests.cluster.transport.harness import Node, process, run, started
 pytestmark = pytest.mark.integration
 
 # Soon, so that the test does not take long; nothing in it depends on how soon.
-SOON = {"keepalive_s": 0.2, "keepalive_timeout_s": 0.3, "greeting_timeout_s": 0.5}
+SOON = {"keepalive_s": 0.2, "keepalive_timeout_s": 0.3, "handshake_timeout_s": 0.5}
 
 
 def test_a_stopped_process_is_noticed_and_found_again() -> None:

@@ -13,8 +13,8 @@ import pytest
 from durable_streams_client import tokens
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.auth.authenticator import Guard
-from durable_streams_cluster.common.deferred import Deferred
 from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.write_once import Deferred
 from durable_streams_cluster.features.subscriptions.remote import RemoteSubscriptions
 from durable_streams_cluster.features.subscriptions.routes import JsonHandler, Route, RoutedRequest
 from durable_streams_cluster.features.subscriptions.servicer import SERVICE, SubscriptionsServicer
