@@ -124,7 +124,7 @@ SETTINGS: tuple[Setting, ...] = (
         "list",
     ),
     Setting("join", "", "HOST:PEERPORT,...", _MEMBERS, "peer addresses of a running cluster to join", "list"),
-    Setting("long-poll-timeout", "30s", "TIME", _LIMITS, "how long a live=long-poll read waits for data", "duration"),
+    Setting("long-poll-timeout", "30s", "TIME", _LIMITS, "how long a long-poll read waits", "duration"),
     Setting(
         "sse-lifetime",
         "60s",
