@@ -1,4 +1,4 @@
-"""A small data directory of each feature level that has landed, opened by every later build.
+"""Backward compatibility tests: every build must open the stored data directory of each feature level.
 
-``python -m tests.compat`` writes the directory of the present level; never again once it has landed.
+``python -m tests.compat`` generates the fixture for the current level. Never regenerate a fixture once it is merged.
 """

@@ -1,4 +1,4 @@
-"""python -m tests.compat: write the directory of the present feature level, which must not exist yet."""
+"""Generate the fixture for the current feature level: ``python -m tests.compat``."""
 
 import asyncio
 import shutil
@@ -15,7 +15,7 @@ HERE = Path(__file__).parent
 def main() -> int:
     target = HERE / f"level-{FEATURE_LEVEL}"
     if target.exists():
-        print(f"{target.name} is there: what has landed is never written again", file=sys.stderr)
+        print(f"{target.name} already exists; merged fixtures must not be regenerated", file=sys.stderr)
         return 2
     with tempfile.TemporaryDirectory() as scratch:
         data = Path(scratch) / "data"

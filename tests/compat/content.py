@@ -1,4 +1,4 @@
-"""What the stored directories hold: written once by ``build``, and described the same way by every later build."""
+"""The content of the fixtures. ``build`` writes it once, and every later build must describe it identically."""
 
 import asyncio
 import contextlib
@@ -46,7 +46,7 @@ PATHS = (
 
 @contextlib.asynccontextmanager
 async def streams_in(directory: Path) -> AsyncIterator[tuple[LocalStreams, Driver]]:
-    """The streams of a data directory, served in this process, and what runs them."""
+    """Serve a data directory in this process, and yield its stream service and driver."""
     kv = RocksKv.open(directory, memory_budget=64 * MIB)
     clock = SystemClock()
 
@@ -65,18 +65,18 @@ async def streams_in(directory: Path) -> AsyncIterator[tuple[LocalStreams, Drive
 
 
 def create(path: str, content_type: str | None = TEXT, body: bytes = b"", **fields: object) -> Create:
-    """A PUT."""
+    """Return the command for a PUT request."""
     asked = {"ttl_s": None, "expires_at_ms": None, "closed": False, "fork": None, **fields}
     return Create(path, content_type, body=body, **asked)  # type: ignore[arg-type]
 
 
 def append(path: str, body: bytes, content_type: str = TEXT, producer: Producer | None = None) -> Append:
-    """A POST."""
+    """Return the command for a POST request."""
     return Append(path, content_type, body, False, b"seq-1" if path == "text" else None, producer)
 
 
 async def build(directory: Path) -> None:
-    """One of each kind of record."""
+    """Write at least one example of every kind of stored value."""
     async with streams_in(directory) as (streams, driver):
         await streams.create(create("text", body=b"first"))
         await streams.append(append("text", b"second"))
@@ -101,7 +101,8 @@ async def build(directory: Path) -> None:
         await streams.create(create("gone", body=b"x"))
         await streams.delete(Delete("gone"))
         await streams.create(create("many", JSON))
-        await asyncio.gather(*(streams.append(append("many", b"%d" % n, JSON)) for n in range(20)))  # stored together
+        # Concurrent appends share one record.
+        await asyncio.gather(*(streams.append(append("many", b"%d" % n, JSON)) for n in range(20)))
         await streams.create(create("trimmed"))
         for body in (b"forgotten", b"kept"):
             await streams.append(append("trimmed", body))
@@ -125,7 +126,7 @@ async def build(directory: Path) -> None:
 
 
 async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
-    """Everything a reader can see of these streams, as JSON lines."""
+    """Return everything that a client can observe of these streams, as JSON lines."""
     lines = []
     async with streams_in(directory) as (streams, driver):
         for path in paths:
@@ -161,5 +162,5 @@ async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
 
 
 def described(directory: Path, paths: Iterable[str] = PATHS) -> str:
-    """``describe``, from synchronous code."""
+    """Run ``describe`` from synchronous code."""
     return asyncio.run(describe(directory, paths))

@@ -1,4 +1,4 @@
-"""Every data directory that ever landed opens, and shows what was stored."""
+"""The stored data directory of every feature level opens and returns its original content."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ LEVELS = sorted(HERE.glob("level-*"))
 
 def test_the_present_level_is_among_them() -> None:
     assert [each.name for each in LEVELS] == [f"level-{level}" for level in range(1, FEATURE_LEVEL + 1)], (
-        "python -m tests.compat writes that of this build"
+        "run python -m tests.compat to generate the fixture for the current feature level"
     )
 
 
@@ -28,7 +28,7 @@ def test_opens_and_shows_what_was_stored(level: Path, tmp_path: Path) -> None:
     expected = (level / "content.jsonl").read_text()
     paths = [line["path"] for line in map(json.loads, expected.splitlines()) if "path" in line]
     assert described(data, paths) == expected
-    assert described(data, paths) == expected, "also after this build has written to it"
+    assert described(data, paths) == expected, "the content changed after this build wrote to the directory"
 
 
 @pytest.mark.parametrize("level", LEVELS, ids=lambda level: level.name)

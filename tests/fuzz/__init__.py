@@ -15,7 +15,7 @@ module                targets
 ``json_text``         json, json_pieces: JSON mode against Python's parser
 ``events``            sse: server-sent events, read back
 ``stored``            values, damage, sealed, keys: what is in the database
-``files``             wal, durable_turn, turn_keys, format: what is beside it
+``files``             wal, synced_batch, seq_keys, format: what is beside it
 ``configuration``     config, settings: flags, environment, TOML
 ====================  ==================================================================================
 

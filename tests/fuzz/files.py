@@ -14,7 +14,7 @@ from durable_streams_cluster.storage.data_dir import FORMATS, DataDir
 from durable_streams_cluster.storage.identity import IdentityFile
 from durable_streams_cluster.storage.rocksdb import wal_recovery
 from durable_streams_cluster.storage.rocksdb.wal_recovery import (
-    TURNS_KEPT,
+    SEQ_WINDOW,
     DurableTurn,
     check_turns,
     find_pitfall,
@@ -93,7 +93,7 @@ def walk(content: bytes) -> Any:
             at += 7 + length
 
 
-def check_durable_turn(data: bytes) -> None:
+def check_synced_batch(data: bytes) -> None:
     """The newest of the records that are whole; with none, the file is refused. One bit turned loses one record."""
     draw = Draw(data)
     one, two, bit = draw.integer(), draw.integer(), draw.integer(2 * 20 * 8 - 1)
@@ -108,7 +108,7 @@ def check_durable_turn(data: bytes) -> None:
 
 
 def opened(content: bytes) -> int | None:
-    path = put("durable-turn", content)
+    path = put("synced-batch", content)
     try:
         record = DurableTurn.open(path, folder() / "db")
     except CorruptData as error:
@@ -118,20 +118,20 @@ def opened(content: bytes) -> int | None:
     return record.turn
 
 
-def check_turn_keys(data: bytes) -> None:
+def check_seq_keys(data: bytes) -> None:
     """Only the newest turns, all of them and no other, pass."""
     draw = Draw(data)
     if draw.flag():
         newest = draw.integer(2**63)
-        turns = list(range(newest - TURNS_KEPT + 1, newest + 1))
+        turns = list(range(newest - SEQ_WINDOW + 1, newest + 1))
         for _ in range(draw.byte() % 3):
             turns[draw.byte() % len(turns)] += draw.byte() % 3
         found = [turn_key(turn) for turn in sorted(turns)]
     else:
         rest = draw.rest()
         found = [rest[at : at + 8] for at in range(0, len(rest), 8)]
-    numbers = [int.from_bytes(key, "big") - TURNS_KEPT for key in found]
-    lawful = bool(numbers) and numbers == list(range(numbers[-1] - TURNS_KEPT + 1, numbers[-1] + 1))
+    numbers = [int.from_bytes(key, "big") - SEQ_WINDOW for key in found]
+    lawful = bool(numbers) and numbers == list(range(numbers[-1] - SEQ_WINDOW + 1, numbers[-1] + 1))
     try:
         turn = check_turns(found, Path("db"))
     except CorruptData as error:

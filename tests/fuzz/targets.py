@@ -187,8 +187,8 @@ _ALL = (
     ),
     Target("wal", files.check_wal, seeds.WAL, (b"\0\0\0\0", b"\5", b"\x0b", b"\x83", b"\x7f\xf9"), weight=5, quick=500),
     Target(
-        "durable_turn",
-        files.check_durable_turn,
+        "synced_batch",
+        files.check_synced_batch,
         seeds.TURNS[:2],
         (wal_recovery._MAGIC,),
         max_len=4200,
@@ -196,8 +196,8 @@ _ALL = (
         quick=500,
     ),
     Target(
-        "turn_keys",
-        files.check_turn_keys,
+        "seq_keys",
+        files.check_seq_keys,
         (*seeds.TURNS[2:], *seeds.NOISE),
         (b"\0" * 7, b"\0" * 8),
         quick=500,

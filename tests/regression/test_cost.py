@@ -65,12 +65,12 @@ def test_a_read_writes_nothing() -> None:
     async def main() -> None:
         world = await started()
         tail = offset(await put(world, "s", "one"))
-        writes, syncs = world.kv.last_write, world.disk.syncs
+        writes, syncs = world.kv.last_seq, world.disk.syncs
         for query in ("offset=-1", f"offset={tail}", "offset=now", "offset=now&live=long-poll"):
             for _ in range(10):
                 await get(world, "s", query)
         await head(world, "s")
-        assert (world.kv.last_write, world.disk.syncs) == (writes, syncs)
+        assert (world.kv.last_seq, world.disk.syncs) == (writes, syncs)
 
     simulate(main)
 

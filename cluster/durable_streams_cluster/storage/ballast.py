@@ -1,4 +1,4 @@
-"""Free room on the disk of the data directory, and the ballast: room that is given up when there is none."""
+"""Free disk space measurement, and the ballast file that reserves space for use when the disk is full."""
 
 import errno
 import logging
@@ -13,27 +13,28 @@ from durable_streams_cluster.storage.data_dir import named, sync_directory
 _log: Final = logging.getLogger(__name__)
 
 _FEW_FILES: Final = 64
-"""With fewer inodes left, a file system counts as full: RocksDB must be able to make files."""
+"""A file system with fewer free inodes counts as full, because RocksDB must be able to create files."""
 
 
 class DiskFree(NamedTuple):
-    """Bytes that this process may still write, and of the whole file system."""
+    """Free and total space of a file system."""
 
     free: int
+    """Bytes that this process can still write."""
     size: int
     few_files: bool = False
-    """None is free because there are no inodes, and giving up a file's room gives none."""
+    """Whether the file system is out of inodes. If so, it reports no free bytes, and shrinking a file does not help."""
 
 
 Measure = Callable[[Path], DiskFree]
-"""``measure``, or what a test says instead."""
+"""The signature of ``measure``, which tests replace with a fake."""
 
 
 def measure(path: Path) -> DiskFree:
-    """Of the file system that ``path`` is on, or the nearest directory above it that is there.
+    """Return the statistics of the file system that holds ``path``, or its nearest existing ancestor.
 
     Raises:
-        OSError: as the system says.
+        OSError: The file system cannot be queried.
     """
     while not path.exists():
         path = path.parent
@@ -43,7 +44,7 @@ def measure(path: Path) -> DiskFree:
 
 
 class Ballast:
-    """A file of zeros that really takes its room, so that cutting it gives room to open a store on a full disk."""
+    """A preallocated file that the node shrinks to free enough space to open the store on a full disk."""
 
     def __init__(self, path: Path, size: int) -> None:
         self._path = path
@@ -52,25 +53,27 @@ class Ballast:
 
     @property
     def size(self) -> int:
-        """Bytes it has, or should have."""
+        """The configured size of the file, in bytes."""
         return self._size
 
     def taken(self) -> int:
-        """Bytes it has now."""
+        """Return the current size of the file in bytes, or 0 if it does not exist."""
         try:
             return self._path.stat().st_size
         except FileNotFoundError:
             return 0
 
     def missing(self) -> int:
-        """Bytes that it should have and has not; none where it cannot be."""
+        """Return the number of bytes still to be allocated, or 0 if an earlier allocation has failed."""
         return 0 if self._gave_up else max(0, self._size - self.taken())
 
     def make(self) -> None:
-        """Make it, or what is missing of it; a file system that cannot is said so, once, and is no error.
+        """Create the file, or grow it to its configured size.
+
+        If the disk is full or the file system cannot preallocate, log one warning and disable the ballast.
 
         Raises:
-            OSError: as the system says, but for a want of room.
+            OSError: Any other I/O error occurred.
         """
         handle = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         before = os.fstat(handle).st_size
@@ -80,32 +83,32 @@ class Ballast:
                 os.fsync(handle)
             taken = os.fstat(handle).st_blocks * 512
         except OSError as error:
-            os.ftruncate(handle, before)  # what is there already helps, too
+            os.ftruncate(handle, before)  # Keep the existing part, which is still useful.
             if not before:
                 self._path.unlink()
             if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EOPNOTSUPP):
                 raise
-            self._give_up(f"{self._path} cannot be made ({error.strerror})")
+            self._give_up(f"allocation failed: {error.strerror}")
             return
         finally:
             os.close(handle)
         sync_directory(self._path.parent)
         if taken < self._size:
-            self._give_up(f"{self._path} takes no room on this file system (compressed, or thin)")
+            self._give_up("the file system is compressed or thinly provisioned")
 
     def give(self, wanted: int, keep: int = 0, *, enough: bool = False) -> int:
-        """Give up ``wanted`` bytes, or what there is of them.
+        """Shrink the file by up to ``wanted`` bytes.
 
         Args:
-            wanted: how many.
-            keep: so many are not given.
-            enough: give nothing if it is less than ``wanted``.
+            wanted: Number of bytes to release.
+            keep: Minimum size of the file afterwards, in bytes.
+            enough: Release nothing unless the full amount is available.
 
         Returns:
-            How many were given.
+            The number of bytes released.
 
         Raises:
-            OSError: as the system says.
+            OSError: The file cannot be truncated.
         """
         there = self.taken()
         given = min(wanted, there - keep)
@@ -117,12 +120,14 @@ class Ballast:
 
     def _give_up(self, why: str) -> None:
         self._gave_up = True
-        text = "%s: if the disk runs full, the node may not open again until %d MiB of it are free"
-        _log.warning(text, why, self._size // MIB)
+        _log.warning(
+            "cannot reserve disk space with the ballast file; the node may fail to restart on a full disk",
+            extra={"fields": {"path": str(self._path), "reason": why, "required_mib": self._size // MIB}},
+        )
 
 
 class Share(NamedTuple):
-    """How a store shares its disk."""
+    """The disk space budget of a store, with its ballast file and the function that measures free space."""
 
     plan: DiskPlan
     ballast: Ballast

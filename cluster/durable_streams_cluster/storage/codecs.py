@@ -1,8 +1,8 @@
-"""Stored values to bytes and back. Each begins with a format number; old numbers stay readable for ever.
+"""Encoding of stored values. Every value starts with a format byte, and old formats always stay readable.
 
-Bodies are msgpack arrays of the frozen structs they hold, fields in order, unions by integer tag: 0.1 µs to write and
-0.3 µs to read a command. Fields are only ever added at the end, with a default; a tag or format
-that this build does not know stops it (``CorruptData``): it never skips what it cannot apply.
+Most values are frozen structs, encoded as msgpack arrays with their fields in order and an integer tag for unions. A
+command takes 0.1 µs to encode and 0.3 µs to decode. New fields must be added at the end and have a default. An unknown
+tag or format raises ``CorruptData``, because a node must never skip data that it cannot apply.
 """
 
 from collections.abc import Callable
@@ -23,7 +23,7 @@ from durable_streams_cluster.streams.view import GroupState, Record
 
 FORMAT = 1
 _FORMAT_BYTE = bytes([FORMAT])
-_UNKNOWN = "a stored append is of an unknown format; a newer build wrote it, or the file is damaged"
+_UNKNOWN = "cannot decode record: unknown format; a newer build wrote it, or the file is corrupt"
 
 T = TypeVar("T")
 
@@ -31,51 +31,54 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
-    """Who first proposed a command: a gateway's incarnation and its running number (0, 0: nobody will ask again)."""
+    """The unique ID of a proposal: the run ID of the original proposer and a sequence number.
+
+    ``(0, 0)`` marks a command that is never retried and therefore needs no deduplication.
+    """
 
     incarnation: int = 0
     sequence: int = 0
 
 
 class Proposal(msgspec.Struct, frozen=True, array_like=True):
-    """One command in an entry."""
+    """A command in a log entry, with its origin."""
 
     origin: Origin
     command: Command
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True):
-    """Which commands of one origin were applied (``replica.sessions``)."""
+    """The deduplication state of one proposer: the sequence numbers that were applied (``replica.sessions``)."""
 
     index: Index
-    """The log entry with its newest command: who wrote longest ago is forgotten first."""
+    """Index of the log entry with the proposer's latest command. The session with the lowest index is evicted first."""
     newest: int
-    """The largest number applied."""
+    """The highest sequence number applied."""
     holes: tuple[int, ...] = ()
-    """Smaller ones that were not."""
+    """Lower sequence numbers that have not been applied."""
 
 
 class AppliedState(msgspec.Struct, frozen=True, array_like=True):
-    """How far a group's state has come; stored in the batch that brought it there."""
+    """The progress of a group's state machine, stored in the same batch as the writes that it covers."""
 
     index: int = 0
     term: int = 0
     cluster_ms: int = 0
-    """The newest stamp applied."""
+    """Cluster time of the last applied entry."""
     group: GroupState = GroupState()
     level: int = 0
-    """The highest feature level among the applied entries; 0 before the first."""
+    """The highest feature level of any applied entry, or 0 before the first entry."""
 
 
 class Installs(msgspec.Struct, frozen=True, array_like=True):
-    """Under which epochs a group's state was stored on this node, one for each snapshot that began to arrive."""
+    """The install epochs of a group's state on this node. Each incoming snapshot is assigned a new epoch."""
 
     current: int = 0
-    """What is shown."""
+    """The epoch of the live state."""
     newest: int = 0
-    """The last one begun; none is ever used again."""
+    """The highest epoch assigned so far. Epochs are never reused."""
     swept: bool = True
-    """Nothing is stored under another one."""
+    """Whether garbage collection has deleted the keys of all epochs other than the current one."""
 
 
 def _encode(value: object) -> bytes:
@@ -88,20 +91,21 @@ def _decoder_of(kind: type[T], what: str) -> Callable[[bytes], T]:
     def decode(data: bytes) -> T:
         if data[:1] != _FORMAT_BYTE:
             raise CorruptData(
-                f"{what} of format {data[:1].hex() or 'nothing'}: this build knows {FORMAT}; a newer build wrote it"
+                f"cannot decode {what}: unsupported format {data[:1].hex() or '(empty)'}, expected {FORMAT}; "
+                "a newer build may have written it"
             )
         try:
             return decoder.decode(memoryview(data)[1:])
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise CorruptData(f"{what} cannot be read: {error}") from error
+            raise CorruptData(f"cannot decode {what}: {error}") from error
 
     return decode
 
 
 encode_meta: Callable[[StreamMeta], bytes] = _encode
-decode_meta = _decoder_of(StreamMeta, "stream meta")
+decode_meta = _decoder_of(StreamMeta, "stream metadata")
 encode_account: Callable[[Account], bytes] = _encode
-decode_account = _decoder_of(Account, "what an owner's streams take")
+decode_account = _decoder_of(Account, "owner usage")
 encode_producer: Callable[[ProducerState], bytes] = _encode
 decode_producer = _decoder_of(ProducerState, "producer state")
 encode_applied: Callable[[AppliedState], bytes] = _encode
@@ -109,7 +113,7 @@ decode_applied = _decoder_of(AppliedState, "applied state")
 encode_session: Callable[[Session], bytes] = _encode
 decode_session = _decoder_of(Session, "session")
 encode_membership: Callable[[Membership], bytes] = _encode
-decode_membership = _decoder_of(Membership, "the membership")
+decode_membership = _decoder_of(Membership, "membership")
 encode_installs: Callable[[Installs], bytes] = _encode
 decode_installs = _decoder_of(Installs, "install epochs")
 encode_proposals: Callable[[list[Proposal]], bytes] = _encode
@@ -124,9 +128,10 @@ _RUN_BYTE = bytes([_RUN_FORMAT])
 
 
 def encode_record(at: int, record: Record) -> bytes:
-    """Appends that came together.
+    """Encode a record, which holds one or more consecutive appends, stored at cluster time ``at``.
 
-    Format, cluster time (ms), and of several how many end within, and where each does, u32; then the bytes.
+    The layout is the format byte, the cluster time (u64) and the body. A record with several appends also has, before
+    the body, the number of boundaries between them and the offset of each boundary (all u32).
     """
     cuts = record.cuts
     if not cuts:
@@ -135,17 +140,23 @@ def encode_record(at: int, record: Record) -> bytes:
 
 
 def record_time(value: bytes) -> int:
-    """When they were stored: cluster time, ms; raises ``CorruptData`` as ``decode_record``."""
+    """Return the cluster time at which a record was stored, in milliseconds.
+
+    Raises:
+        CorruptData: The format is unknown or the value is truncated.
+    """
     if len(value) < _RECORD.size or value[0] not in (FORMAT, _RUN_FORMAT):
         raise CorruptData(_UNKNOWN)
     return int(_RECORD.unpack_from(value)[1])
 
 
 def record_ends(end: int, value: bytes) -> tuple[int, tuple[int, ...]]:
-    """Where the appends begin of which the last ends at ``end``, and where each within ends, counted from there.
+    """Return the start position of the record that ends at ``end``, and the boundaries between its appends.
+
+    The boundaries are byte offsets from the start position.
 
     Raises:
-        CorruptData: of an unknown format, or damaged.
+        CorruptData: The format is unknown or the value is corrupt.
     """
     if value[:1] == _FORMAT_BYTE and len(value) >= _RECORD.size:
         return end - (len(value) - _RECORD.size), ()
@@ -155,12 +166,16 @@ def record_ends(end: int, value: bytes) -> tuple[int, tuple[int, ...]]:
     size = len(value) - _RUN.size - 4 * count
     cuts = unpack_from(f">{count}I", value, _RUN.size) if size >= 0 else (0,)
     if not cuts or cuts[0] <= 0 or cuts[-1] >= size or list(cuts) != sorted(cuts):
-        raise CorruptData("stored appends are damaged: one ends where it cannot")
+        raise CorruptData("cannot decode record: invalid append boundaries")
     return end - size, cuts
 
 
 def decode_record(end: int, value: bytes) -> Record:
-    """The appends of which the last ends at position ``end``; raises ``CorruptData`` as ``record_ends``."""
+    """Decode the record that ends at position ``end``.
+
+    Raises:
+        CorruptData: The format is unknown or the value is corrupt.
+    """
     begins, cuts = record_ends(end, value)
     return Record(end, value[len(value) - (end - begins) :], cuts)
 
@@ -172,7 +187,7 @@ _HARD_STATE = Struct(">BQI")
 
 
 def encode_entry(entry: Entry) -> bytes:
-    """Header (format, kind, feature level, term, cluster ms, wall ms, CRC) and data."""
+    """Encode a log entry as a header (format, kind, feature level, term, cluster ms, wall ms, CRC) and data."""
     header = _ENTRY.pack(
         FORMAT, entry.kind, entry.feature_level, entry.term, entry.cluster_ms, entry.wall_ms, entry.crc
     )
@@ -180,26 +195,26 @@ def encode_entry(entry: Entry) -> bytes:
 
 
 def decode_entry(index: int, value: bytes) -> Entry:
-    """Read an entry and verify its CRC.
+    """Decode a log entry and verify its CRC.
 
     Raises:
-        CorruptData: the CRC does not match, or the format is unknown.
+        CorruptData: The CRC does not match, or the format is unknown.
     """
     if len(value) < _ENTRY.size or value[0] != FORMAT:
-        raise CorruptData(f"log entry {index} has an unknown format or is cut short")
+        raise CorruptData(f"cannot decode log entry {index}: unknown format or truncated value")
     _, kind, feature, term, cluster_ms, wall_ms, crc = _ENTRY.unpack_from(value)
     data = value[_ENTRY.size :]
     try:
         entry = Entry(Term(term), Index(index), EntryKind(kind), feature, cluster_ms, wall_ms, data, crc)
     except ValueError:
-        raise CorruptData(f"log entry {index} is of unknown kind {kind}") from None
+        raise CorruptData(f"cannot decode log entry {index}: unknown kind {kind}") from None
     if entry_crc(entry) != crc:
-        raise CorruptData(f"log entry {index} does not match its checksum: the disk changed it")
+        raise CorruptData(f"log entry {index} is corrupt: checksum mismatch")
     return entry
 
 
 def encode_hard_state(state: HardState) -> bytes:
-    """Term and vote, with a CRC: a damaged one must never read as "term 0, no vote"."""
+    """Encode the term and vote with a CRC, so that a corrupt value is never read as "term 0, no vote"."""
     body = _encoder.encode(state)
     return _HARD_STATE.pack(FORMAT, len(body), crc32(body)) + body
 
@@ -208,18 +223,19 @@ _hard_state = msgspec.msgpack.Decoder(HardState)
 
 
 def decode_hard_state(value: bytes) -> HardState:
-    """See :func:`encode_hard_state`.
+    """Decode the term and vote and verify their CRC.
 
     Raises:
-        CorruptData: refused; starting with a forgotten vote could elect two leaders in one term.
+        CorruptData: The value is invalid. A node that started without its vote could help elect two leaders in one
+            term.
     """
     if len(value) < _HARD_STATE.size or value[0] != FORMAT:
-        raise CorruptData("the term and vote have an unknown format")
+        raise CorruptData("cannot decode hard state (term and vote): unknown format")
     _, length, crc = _HARD_STATE.unpack_from(value)
     body = value[_HARD_STATE.size :]
     if len(body) != length or crc32(body) != crc:
-        raise CorruptData("the term and vote do not match their checksum. Next step: restore this node")
+        raise CorruptData("hard state (term and vote) is corrupt: checksum mismatch. Next step: restore this node")
     try:
         return _hard_state.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise CorruptData(f"the term and vote cannot be read: {error}") from error
+        raise CorruptData(f"cannot decode hard state (term and vote): {error}") from error

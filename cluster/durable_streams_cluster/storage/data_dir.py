@@ -1,17 +1,17 @@
-"""The data directory: made so that a power cut cannot lose it, held by one process, marked with its format.
+"""The data directory: crash-safe creation, an exclusive process lock and a format version.
 
 ::
 
-    DIR/lock           held with flock for the life of the store; the holder's process id, for people
-    DIR/format         JSON: the version of everything below
-    DIR/identity       which replica of which cluster; see ``identity``
-    DIR/durable-turn   see ``rocksdb.wal_recovery``
-    DIR/ballast        room for a full disk; see ``ballast``
-    DIR/db/            RocksDB's own
-    DIR/needs-repair   why the store is not used; see ``quarantine``
-    DIR/damaged-1/     a damaged store that was set aside
-    DIR/restoring/     a backup that is to become all of the above
-    DIR/copy/          what a backup is being made from (``RocksKv.copy``), or was restored from; a start removes it
+    DIR/lock           locked with flock while the store is open; holds the owner's PID for operators
+    DIR/format         JSON: the data format version
+    DIR/identity       the node, instance ID and cluster; see ``identity``
+    DIR/synced-batch   sequence number of the last synced batch; see ``rocksdb.wal_recovery``
+    DIR/ballast        space reserved for a full disk; see ``ballast``
+    DIR/db/            RocksDB's files
+    DIR/needs-repair   marks the store as corrupt and gives the reason; see ``quarantine``
+    DIR/damaged-1/     a quarantined store
+    DIR/restoring/     staging area of a restore in progress
+    DIR/copy/          temporary checkpoint of a backup (``RocksKv.copy``) or restore; removed at startup
 """
 
 import contextlib
@@ -29,36 +29,36 @@ from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage import io_errors
 
 FORMATS: Final = range(1, FEATURE_LEVEL + 1)
-"""The data formats that this build reads. A directory's format is the highest feature level applied in it."""
+"""The data formats that this build can read. A directory's format is the highest feature level applied in it."""
 
 COPY: Final = "copy"
 RESTORING: Final = "restoring"
-"""Where a backup becomes a data directory (``admin.restore``)."""
-SMALL_FILES: Final = ("format", "identity", "durable-turn")
-"""What a data directory has beside its store, and cannot do without."""
+"""The subdirectory in which ``admin.restore`` assembles a data directory from a backup."""
+SMALL_FILES: Final = ("format", "identity", "synced-batch")
+"""The files that a data directory needs in addition to the RocksDB database."""
 
 _COMMENT: Final = "Data of one durable-streams-cluster node. Change nothing here by hand."
 
 
 class DataDir:
-    """A data directory that this process holds. ``close`` lets go of it."""
+    """A data directory that this process has locked until ``close`` is called."""
 
     def __init__(self, path: Path, lock: int) -> None:
         self.path: Final = path
         self.db: Final = path / "db"
-        """Where RocksDB keeps its files."""
-        self.durable_turn: Final = path / "durable-turn"
+        """The directory of the RocksDB database."""
+        self.durable_turn: Final = path / "synced-batch"
         self.ballast: Final = path / "ballast"
         self.copy: Final = path / COPY
         self._lock: int | None = lock
 
     @classmethod
     def hold(cls, path: Path) -> Self:
-        """Hold ``path``, made first when it is not there, whatever it has.
+        """Create the directory if necessary and lock it, without validating its contents.
 
         Raises:
-            DataDirLocked: another process holds it.
-            StorageError: no directory, not writable, or on a file system without locks.
+            DataDirLocked: Another process holds the lock.
+            StorageError: The path is not a writable directory, or its file system does not support locks.
         """
         path = path.absolute()
         try:
@@ -69,21 +69,22 @@ class DataDir:
 
     @classmethod
     def open(cls, path: Path) -> Self:
-        """Hold ``path``, and see that this version reads what it has.
+        """Create the directory if necessary, lock it and verify that this build can read its format.
 
         Raises:
-            DataDirLocked, StorageError: as ``hold``; a newer version wrote it; or a backup is being restored.
-            CorruptData: the ``format`` file is damaged, or missing beside data.
+            DataDirLocked: Another process holds the lock.
+            StorageError: The directory cannot be locked, a newer version wrote it, or a restore was interrupted.
+            CorruptData: The ``format`` file is corrupt, or is missing although the directory holds data.
         """
         directory = cls.hold(path)
         if (directory.path / RESTORING).exists():
             directory.close()
             raise StorageError(
-                f"a backup is being restored into {directory.path}, and that was ended. Next step: give the same "
-                f"command, durable-streams admin restore, again; or remove the folder {RESTORING} in it"
+                f"a restore into {directory.path} was interrupted. Next step: run the same durable-streams admin "
+                f"restore command again, or remove the subdirectory {RESTORING}"
             )
         try:
-            if directory.copy.exists():  # Of a life that ended in the midst of a backup.
+            if directory.copy.exists():  # Left by a process that exited during a backup.
                 shutil.rmtree(directory.copy)
             directory._check_format()
         except OSError as error:
@@ -95,10 +96,10 @@ class DataDir:
         return directory
 
     def close(self) -> None:
-        """Let go of the directory; a second call does nothing."""
+        """Release the lock. This method is idempotent."""
         if self._lock is not None:
-            # The file stays: removing a lock file lets two processes lock two files of the same name.
-            if self._lock in _held:  # Else this is a child: whatever has that number now is another file.
+            # Do not remove the lock file: two processes could then lock different files with the same name.
+            if self._lock in _held:  # A forked child has closed the descriptor already and may have reused its number.
                 _held.remove(self._lock)
                 os.close(self._lock)
             self._lock = None
@@ -110,36 +111,37 @@ class DataDir:
         except FileNotFoundError:
             if present := [each.name for each in (self.db, self.durable_turn) if each.exists()]:
                 raise CorruptData(
-                    f"{path} is missing although {self.path} holds {' and '.join(present)}. It was removed by hand, "
-                    "or the directory was copied in part. Next step: restore the file from where the rest came from."
+                    f"{path} is missing although {self.path} contains {' and '.join(present)}. The file was deleted, "
+                    "or the directory is an incomplete copy. Next step: restore the file from the same source as the "
+                    "rest of the directory."
                 ) from None
             _write_format(path, FORMATS[0])
             return
         try:
-            found = _format_of(text)
+            found = _parse_format(text)
         except ValueError as error:
             raise CorruptData(
-                f"{path} is damaged: {error}. Nothing was changed. Next step: if the rest of {self.path} is sound, "
-                f'write {{"format": {FORMATS[-1]}}} into it; else restore the directory from a backup; or, in a '
-                "cluster, empty the directory: it joins anew."
+                f"{path} is corrupt: {error}. Nothing was changed. Next step: if the rest of {self.path} is intact, "
+                f'write {{"format": {FORMATS[-1]}}} to the file. Otherwise, restore the directory from a backup or, in '
+                "a cluster, empty the directory so that the node rejoins."
             ) from error
         if found not in FORMATS:
             raise StorageError(
-                f"{path} says data format {found!r}; this version reads up to {FORMATS[-1]}. Nothing was "
-                "changed. Next step: start the version of durable-streams-cluster that wrote it, or a newer one; if no "
-                "other was ever used here, the file is damaged: restore the directory from a backup; or, in a cluster, "
-                "empty the directory: it joins anew."
+                f"{path} specifies data format {found!r}; this version reads up to {FORMATS[-1]}. Nothing was "
+                "changed. Next step: start the version of durable-streams-cluster that wrote it, or a newer one. If no "
+                "other version has used this directory, the file is corrupt: restore the directory from a backup or, "
+                "in a cluster, empty the directory so that the node rejoins."
             )
 
 
 def know_level(directory: Path, level: int) -> None:
-    """Record that ``level`` was applied in the directory, so that builds with a lower level refuse to open it.
+    """Record that feature level ``level`` was applied, so that builds with a lower level reject the directory.
 
     Raises:
-        OSError: as the system says.
+        OSError: The ``format`` file cannot be read or written.
     """
     path = directory / "format"
-    if level > int(_format_of(path.read_bytes())):
+    if level > int(_parse_format(path.read_bytes())):
         _write_format(path, level)
 
 
@@ -147,36 +149,40 @@ def _write_format(path: Path, number: int) -> None:
     write_file(path, json.dumps({"format": number, "comment": _COMMENT}).encode() + b"\n")
 
 
-def _format_of(text: bytes) -> int | str:
-    """The version that the text of a ``format`` file names, a number so far. Raises ValueError."""
+def _parse_format(text: bytes) -> int | str:
+    """Return the version in the content of a ``format`` file. All versions so far are integers.
+
+    Raises:
+        ValueError: The content is not JSON or has no valid version.
+    """
     try:
         document = json.loads(text)
     except RecursionError as error:
-        raise ValueError("nested too deeply") from error
+        raise ValueError("JSON is nested too deeply") from error
     found = document.get("format") if isinstance(document, dict) else None
-    # Not True or 1.0, which Python takes for 1, and nothing that would fill the message with the file.
+    # Reject True and 1.0, which compare equal to 1, and values that are too long to quote in an error message.
     if isinstance(found, bool) or not isinstance(found, int | str) or len(str(found)) > 40:
-        raise ValueError("it names no format")
+        raise ValueError('the "format" field is missing or invalid')
     return found
 
 
 def make_directory(path: Path) -> None:
-    """Make ``path`` and what is missing above it, so that a power cut after the return cannot take them away.
+    """Create ``path`` and any missing parents, and fsync them so that they survive a power loss.
 
     Raises:
-        OSError: as the system says.
+        OSError: A directory cannot be created or synced.
     """
     missing = []
     above = path
     while not above.exists():
         missing.append(above)
         above = above.parent
-    # The last one that is there may have been made by a start that was killed before it could sync the name.
+    # An earlier process may have created the deepest existing directory and died before syncing its parent.
     if above.stat().st_dev == above.parent.stat().st_dev:
         with contextlib.suppress(PermissionError):
             sync_directory(above.parent)
     for each in reversed(missing):
-        with contextlib.suppress(FileExistsError):  # another process was faster; the lock decides who stays
+        with contextlib.suppress(FileExistsError):  # Another process won the race; the lock picks one of the two.
             each.mkdir(mode=0o750)
         sync_directory(each.parent)
     if not path.is_dir():
@@ -185,7 +191,7 @@ def make_directory(path: Path) -> None:
 
 @contextlib.contextmanager
 def named(path: Path) -> Iterator[None]:
-    """Errors of calls on a descriptor say which file it is."""
+    """Add ``path`` to an ``OSError`` that has no file name, such as one from a call on a file descriptor."""
     try:
         yield
     except OSError as error:
@@ -195,10 +201,10 @@ def named(path: Path) -> Iterator[None]:
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in ``path`` durable: a new file's bytes may survive a power cut that its name does not.
+    """Make the entries of a directory durable. Otherwise, a power loss can lose a new file even if it was synced.
 
     Raises:
-        OSError: as the system says.
+        OSError: The directory cannot be opened or synced.
     """
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -209,13 +215,13 @@ def sync_directory(path: Path) -> None:
 
 
 def write_file(path: Path, content: bytes) -> None:
-    """Make or replace a small file: after a power cut it is there whole, or as it was before.
+    """Create or replace a small file atomically and durably.
 
     Raises:
-        OSError: as the system says.
+        OSError: The file cannot be written, synced or renamed.
     """
     draft = path.with_name(path.name + ".tmp")
-    with named(draft), draft.open("wb") as file:  # closing writes once more what could not be written
+    with named(draft), draft.open("wb") as file:  # Closing retries a failed write, so it can raise too.
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
@@ -244,11 +250,11 @@ def _lock(path: Path) -> int:
 
 
 _held: list[int] = []
-"""Files that are locked by this process."""
+"""File descriptors of the locks that this process holds."""
 
 
 def _let_go() -> None:
-    """A child has all files of its parent, and would hold the lock for as long as it lives: a pool of workers, say."""
+    """Close inherited locks after a fork, so that a child such as a pool worker does not keep holding them."""
     while _held:
         os.close(_held.pop())
 
@@ -257,7 +263,7 @@ os.register_at_fork(after_in_child=_let_go)
 
 
 def _say_who(handle: int) -> None:
-    """Write this process's id for people; on a full disk it is left out, for the store may open nevertheless."""
+    """Write the PID to the lock file for operators. Ignore a full disk, on which the store may still open."""
     try:
         os.ftruncate(handle, 0)
         os.pwrite(handle, f"{os.getpid()}\n".encode(), 0)
@@ -270,14 +276,14 @@ def _explain(path: Path, error: OSError) -> str:
     match error:
         case NotADirectoryError() | FileExistsError():
             return (
-                f"the data directory {path} is not a directory, or something above it is not. Next step: name another "
-                "one with --data-dir, or remove what is in its place."
+                f"the data directory {path} is not a directory, or one of its parents is not. Next step: choose "
+                "another path with --data-dir, or remove the conflicting file."
             )
         case PermissionError():
             return (
-                f"the data directory {path} is not writable by user id {os.geteuid()}: {error}. Next step: let this "
-                "user write there, or name another one with --data-dir."
+                f"the data directory {path} is not writable by user ID {os.geteuid()}: {error}. Next step: grant this "
+                "user write access, or choose another path with --data-dir."
             )
         case _:
             advice = io_errors.NO_ROOM if io_errors.is_full(error) else io_errors.UNREADABLE
-            return f"the data directory {path} cannot be used: {error}. {advice}"
+            return f"cannot use the data directory {path}: {error}. {advice}"

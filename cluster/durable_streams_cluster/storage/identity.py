@@ -1,10 +1,10 @@
-"""Who a data directory is: a number that no other one has, and the cluster that it is part of (DESIGN: Identity).
+"""The persistent identity of a data directory: its node, instance ID and cluster (DESIGN: Identity).
 
-The number is drawn when the directory is first used. A directory that was wiped gets another one, so that nobody takes
-it for the replica whose votes and acknowledgements are gone with its disk.
+The instance ID is generated randomly when the directory is first used. A wiped directory gets a new ID, so that peers
+do not mistake it for the replica whose votes and acknowledgements were lost.
 
-The file is a line of JSON and a line with its CRC-32: a bit that flips in the name of a member would be a cluster of
-others, and is no JSON error.
+The file holds one line of JSON and one line with its CRC-32. Without the checksum, a flipped bit in a member's name
+would still be valid JSON but would describe a different cluster.
 """
 
 import json
@@ -26,23 +26,23 @@ _COMMENT: Final = "Who this directory is in its cluster. Change nothing here by 
 
 
 class StoredIdentity(msgspec.Struct, frozen=True):
-    """What the file holds."""
+    """The content of the ``identity`` file. Explicit field names are the JSON keys on disk and must not change."""
 
     node: NodeId
-    incarnation: int
+    incarnation: int = msgspec.field(name="incarnation")
     cluster: str = ""
-    """Empty: it is part of none yet."""
-    record: tuple[Member, ...] = ()
-    """The cluster's first members, of one that is among them (``replica.bootstrap``)."""
-    begun: bool = False
-    """Whether it takes part."""
+    """The cluster ID, or an empty string if the node has not joined a cluster."""
+    record: tuple[Member, ...] = msgspec.field(default=(), name="record")
+    """The cluster's founding members, if this node is one of them (``replica.bootstrap``)."""
+    begun: bool = msgspec.field(default=False, name="begun")
+    """Whether the node has finished bootstrapping or joining, and takes part in the cluster."""
 
-    others: tuple[tuple[NodeId, str], ...] = ()
-    """The other members and where they listen, as of late: whom to ask when this directory is damaged."""
+    others: tuple[tuple[NodeId, str], ...] = msgspec.field(default=(), name="others")
+    """The last known names and addresses of the other members. The node contacts them if its store is corrupt."""
 
     @property
     def first_membership(self) -> Membership:
-        """Before anything in the log. Who joined later is told by the log who belongs."""
+        """The membership before the first log entry. Empty if the node joined later and learns it from the log."""
         return Membership(self.record)
 
 
@@ -50,26 +50,39 @@ _decoder = msgspec.json.Decoder(StoredIdentity)
 
 
 def encode(identity: StoredIdentity) -> bytes:
-    """The first line of the file."""
+    """Return the JSON line of the ``identity`` file."""
     return json.dumps(msgspec.to_builtins(identity) | {"comment": _COMMENT}).encode()
 
 
 def _decode(content: bytes) -> StoredIdentity:
-    """Raises ValueError (``msgspec.DecodeError`` is one), RecursionError."""
+    """Decode and validate the JSON line of the ``identity`` file.
+
+    Raises:
+        ValueError: The content is invalid (``msgspec.DecodeError`` is a subclass).
+        RecursionError: The JSON is nested too deeply.
+    """
     found = _decoder.decode(content)
     for number in (found.incarnation, *(each.incarnation for each in found.record)):
         if not 0 < number < 2**63:
-            raise ValueError("an incarnation is no number from 1 to 2^63 - 1")
+            raise ValueError(f"instance ID {number} is not between 1 and 2^63 - 1")
     return found
 
 
 def recovered(kv: KvView, stored: StoredIdentity) -> StoredIdentity | None:
-    """Who a store is that was recovered alone, and whose file does not say so yet (``stored``); None of any other.
+    """Return the new identity of a store whose unsafe recovery has not yet updated the ``identity`` file.
 
-    The store comes first, in one batch: until then it is what it was, and from then on the file has to follow.
+    Unsafe recovery first writes the new identity to the store in one atomic batch, and then updates the file. The batch
+    is the commit point: after a crash between the two, the file must be brought in line with the store.
+
+    Args:
+        kv: The store.
+        stored: The current content of the ``identity`` file.
+
+    Returns:
+        The identity to write to the file, or None if no update is pending.
 
     Raises:
-        CorruptData: the store says something that is no identity.
+        CorruptData: The identity in the store cannot be decoded.
     """
     content = kv.get(Family.LOG, keys.RECOVERED)
     if content is None or kv.get(Family.LOG, keys.REPLICA) == stored.incarnation.to_bytes(8, "big"):
@@ -77,70 +90,79 @@ def recovered(kv: KvView, stored: StoredIdentity) -> StoredIdentity | None:
     try:
         found = _decode(content)
     except (ValueError, RecursionError) as error:
-        raise CorruptData(f"what the store says of its recovery cannot be read: {error}") from error
+        raise CorruptData(f"cannot decode the identity written by unsafe recovery: {error}") from error
     return found if kv.get(Family.LOG, keys.REPLICA) == found.incarnation.to_bytes(8, "big") else None
 
 
 def _seal(text: bytes) -> bytes:
-    """The line behind ``text``."""
+    """Return the checksum line that follows ``text`` in the file."""
     return b"%08x\n" % zlib.crc32(text)
 
 
 def _check_seal(text: bytes, sealed: bytes) -> None:
-    """Raise ValueError when there is a seal, and it is another one."""
+    """Raise ``ValueError`` if the checksum line is present and does not match ``text``."""
     if sealed and sealed != _seal(text):
-        raise ValueError("it does not match its checksum")
+        raise ValueError("checksum mismatch")
 
 
 class IdentityFile:
-    """``DIR/identity``."""
+    """The ``identity`` file of a data directory."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "identity"
 
     def read(self) -> StoredIdentity | None:
-        """What it says; None when the directory is new.
+        """Return the stored identity, or None if the directory is new.
 
         Raises:
-            CorruptData: it is damaged.
-            StorageError: it cannot be read, or an unreleased build wrote it.
+            CorruptData: The file is corrupt.
+            StorageError: The file cannot be read or has no checksum.
         """
         try:
             content = self._path.read_bytes()
         except FileNotFoundError:
             return None
         except OSError as error:
-            raise StorageError(f"{self._path} cannot be read: {error}") from error
+            raise StorageError(f"cannot read {self._path}: {error}") from error
         text, _, sealed = content.partition(b"\n")
         try:
             found = _decode(text)
             _check_seal(text, sealed)
         except (ValueError, RecursionError) as error:
             raise CorruptData(
-                f"{self._path} is damaged: {error}. Nothing was changed. Next step: restore it; or, in a cluster, "
-                "empty the directory: it joins anew"
+                f"{self._path} is corrupt: {error}. Nothing was changed. Next step: restore the file or, in a cluster, "
+                "empty the directory so that the node rejoins"
             ) from error
         if not sealed:
             raise StorageError(
-                f"{self._path} is of an unreleased build, or was cut: it has no checksum. "
-                "Nothing was changed. Next step: if the node was alone, remove the file; else empty the directory"
+                f"{self._path} has no checksum: it was truncated or written by an unreleased build. Nothing was "
+                "changed. Next step: remove the file if this is a single-node cluster; otherwise, empty the directory"
             )
         return found
 
     def write(self, identity: StoredIdentity) -> None:
-        """Put it there, durably; raises StorageError."""
+        """Write the file atomically and durably.
+
+        Raises:
+            StorageError: The file cannot be written.
+        """
         try:
             text = encode(identity)
             write_file(self._path, text + b"\n" + _seal(text))
         except OSError as error:
-            raise StorageError(f"{self._path} cannot be written: {error}") from error
+            raise StorageError(f"cannot write {self._path}: {error}") from error
 
     def open(self, node: NodeId, draw: Callable[[int], int]) -> StoredIdentity:
-        """Who this directory is; a new one draws its number (``draw``: so many random bits) before anything else.
+        """Return the stored identity. In a new directory, first generate an instance ID and persist it.
+
+        Args:
+            node: The name of this node.
+            draw: Returns a random integer with the given number of bits.
 
         Raises:
-            ConfigError: it is another node's.
-            CorruptData, StorageError: as ``read`` and ``write``.
+            ConfigError: The directory belongs to another node.
+            CorruptData: The file is corrupt.
+            StorageError: The file cannot be read or written.
         """
         found = self.read_own(node)
         if found is None:
@@ -149,8 +171,8 @@ class IdentityFile:
         return found
 
     def read_own(self, node: NodeId) -> StoredIdentity | None:
-        """As ``read``; raises ConfigError when it is another node's."""
+        """Return the stored identity like ``read``, but raise ``ConfigError`` if it belongs to another node."""
         found = self.read()
         if found is not None and found.node != node:
-            raise ConfigError(f"{self._path.parent} is of node {found.node}, and this node is {node} (--node)")
+            raise ConfigError(f"{self._path.parent} belongs to node {found.node}, but this node is {node} (--node)")
         return found

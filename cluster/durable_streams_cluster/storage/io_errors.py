@@ -1,4 +1,4 @@
-"""What went wrong with the disk, in words for whoever has to repair it: which file, and what to do next."""
+"""Classification of disk errors, and operator-facing messages that name the file and the next step."""
 
 import errno
 import re
@@ -9,29 +9,27 @@ from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.common.limits import MIB
 
 NEXT_STEP: Final = (
-    "Next step: keep this directory as it is, and put back a copy of it from before the damage; without one, an empty "
-    "--data-dir starts a new node, without its streams."
+    "Next step: preserve this directory and restore a backup taken before the data became corrupt. Without a backup, "
+    "an empty --data-dir starts a new node with no streams."
 )
-"""After damage to what was synced."""
+"""Advice for the operator when synced data is corrupt."""
 
 FULL: Final = (
-    "The disk is full. Next step: start the node again: it opens with the room of its ballast file, serves reads and "
-    "deletes, and takes appends as soon as there is room: delete streams, or make the disk larger."
+    "The disk is full. Next step: restart the node. It shrinks its ballast file to open, serves reads and deletes, and "
+    "accepts appends again once space is available. Delete streams or enlarge the disk."
 )
 FAILING: Final = (
-    "The disk failed, and nobody knows what of the last writes is on it. Next step: see what the system says about the "
-    "disk (dmesg); when it works, start the node again: everything acknowledged is there, or the node says what is not."
+    "The disk failed, and the outcome of the last writes is unknown. Next step: check the kernel log (dmesg), and "
+    "restart the node once the disk works. The node either recovers every acknowledged write or reports the loss."
 )
-NO_ROOM: Final = (
-    "Nothing was changed. Next step: free some room on this disk, or make it larger; then start the node again."
-)
+NO_ROOM: Final = "Nothing was changed. Next step: free some space on this disk or enlarge it, then restart the node."
 UNREADABLE: Final = (
-    "Nothing was changed. Next step: see whether this user may read and write the file, and what the system says about "
-    "the disk (dmesg); then start the node again."
+    "Nothing was changed. Next step: check that this user can read and write the file, and check the kernel log "
+    "(dmesg) for disk errors. Then restart the node."
 )
 
 UNTOLD: Final = "background work"
-"""What failed, when RocksDB's diary does not have it, or not yet."""
+"""Placeholder for the name of a failed background job that does not (yet) appear in RocksDB's info log."""
 
 _NAMED: Final = re.compile(r"/\d+\.(sst|log)|/MANIFEST-\d+|/CURRENT")
 _FULL: Final = re.compile(r"No space left on device|Disk quota exceeded")
@@ -43,30 +41,37 @@ _SCARCE: Final = 16 * MIB
 
 
 def is_full(error: BaseException) -> bool:
-    """Whether it was for want of room."""
+    """Return whether the error was caused by a full disk or an exhausted quota."""
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
         return True
     return _FULL.search(str(error)) is not None
 
 
 def is_short(error: BaseException) -> bool:
-    """Whether RocksDB takes an error for a want of room; a quota that is used up is any failure to it."""
+    """Return whether RocksDB treats the error as "no space". It treats an exhausted quota as a generic I/O error."""
     return "No space left on device" in str(error)
 
 
 def is_put_off(error: BaseException) -> bool:
-    """Whether RocksDB began no rewriting because it saw that it has no room: it counts that, and nothing failed."""
+    """Return whether RocksDB skipped a compaction for lack of space. It counts this as an error, but nothing failed."""
     return "Compaction too large" in str(error)
 
 
 def names_file(error: BaseException) -> bool:
-    """Whether RocksDB's words tell which file they are about."""
+    """Return whether RocksDB's error message names the affected file."""
     return _NAMED.search(str(error)) is not None
 
 
 def while_running(call: str, place: Path, error: BaseException, file: Path | None = None) -> StorageError:
-    """What to raise for a failure of a store that was open; ``file``: which, if RocksDB's own words do not say."""
-    plain = isinstance(error, OSError) or type(error) is Exception  # the latter is how RocksDB's errors come
+    """Return the exception to raise for a failed operation on an open store.
+
+    Args:
+        call: The name of the operation.
+        place: The data directory.
+        error: The cause.
+        file: The affected file, if RocksDB's message does not name it.
+    """
+    plain = isinstance(error, OSError) or type(error) is Exception  # rocksdict raises a bare Exception.
     reason = str(error) if plain else f"{type(error).__name__}: {error}"
     reason += f" in {file}" if file is not None else ""
     if "orruption" in str(error):
@@ -75,13 +80,16 @@ def while_running(call: str, place: Path, error: BaseException, file: Path | Non
 
 
 def background_errors(log: Path, free: int, known: int, count: int) -> list[tuple[str, Exception]]:
-    """What RocksDB's own threads did when they failed, and how it ended; it counts that, and tells its diary only.
+    """Return the name and error of each new failed RocksDB background job.
+
+    RocksDB exposes only a count of background errors. The details are in its info log, which may be incomplete if the
+    disk is full.
 
     Args:
-        log: The diary. When the disk is full it may lack some of them.
-        free: The room in bytes, which has to tell then.
-        known: How many failures are not asked for, the first ones.
-        count: How often they failed in all.
+        log: The path of the info log (``LOG``).
+        free: Free disk space in bytes, used to infer the cause of errors that are missing from the info log.
+        known: The number of errors that were already handled and are skipped.
+        count: The total number of errors.
     """
     try:
         with log.open("rb") as file:
@@ -90,5 +98,5 @@ def background_errors(log: Path, free: int, known: int, count: int) -> list[tupl
     except OSError:
         lines = []
     found = {int(number): (work, Exception(reason)) for work, reason, number in lines}
-    reason = f"No space left on device ({free} bytes are free)" if free < _SCARCE else f"{log} may say how"
+    reason = f"No space left on device ({free} bytes are free)" if free < _SCARCE else f"see {log} for details"
     return [found.get(number) or (UNTOLD, Exception(reason)) for number in range(known + 1, count + 1)]

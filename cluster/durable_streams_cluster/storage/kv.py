@@ -1,7 +1,7 @@
-"""The small port between what is stored and what stores it: two families of ordered keys, batches as plain data.
+"""The key-value store interface: two column families of ordered keys, written in atomic batches.
 
-A ``WriteBatch`` is atomic. ``write`` makes it visible at once and durable only after a ``sync`` that began later
-(DESIGN: Syncing). Both stores keep the same contract; ``tests/cluster/storage/test_kv_contract.py`` runs it on each.
+``write`` makes a ``WriteBatch`` visible immediately. The batch is durable only after a ``sync`` that started after the
+write (DESIGN: Syncing). ``tests/cluster/storage/test_kv_contract.py`` checks this contract on both implementations.
 """
 
 from collections.abc import Iterator
@@ -12,16 +12,16 @@ import msgspec
 
 
 class Family(IntEnum):
-    """The two column families. They share one write-ahead log, so one sync covers both."""
+    """The two column families. They share one WAL, so one sync covers both."""
 
     LOG = 0
-    """Raft entries and hard state: short-lived."""
+    """Raft log entries, which are short-lived, and the hard state."""
     DATA = 1
-    """Streams."""
+    """The state machine: streams and their indexes."""
 
 
 class Put(msgspec.Struct, frozen=True):
-    """Set ``key`` to ``value``."""
+    """An operation that sets ``key`` to ``value``."""
 
     family: Family
     key: bytes
@@ -29,18 +29,18 @@ class Put(msgspec.Struct, frozen=True):
 
 
 class Delete(msgspec.Struct, frozen=True):
-    """Remove ``key``; not an error when absent."""
+    """An operation that removes ``key`` if it exists."""
 
     family: Family
     key: bytes
 
 
 class DeleteRange(msgspec.Struct, frozen=True):
-    """Remove every key with ``start <= key < end``.
+    """An operation that removes every key with ``start <= key < end``.
 
-    With ``frees`` (about so many bytes) the store is asked to give their room on disk back soon (``Kv.reclaim``).
-    Nobody writes into such a range any more, nor deletes any part of it again: freeing it must never make RocksDB write
-    out a memtable, and so switch its write-ahead log, by itself.
+    A nonzero ``frees`` estimates the size of the deleted data and asks the store to reclaim its disk space soon
+    (``Kv.reclaim``). The caller must then never write to or delete from that range again. Otherwise, compacting the
+    range could make RocksDB flush a memtable, and therefore switch the WAL, on its own.
     """
 
     family: Family
@@ -50,9 +50,9 @@ class DeleteRange(msgspec.Struct, frozen=True):
 
 
 class Deleted(msgspec.Struct, frozen=True):
-    """Every key with ``start <= key < end`` is deleted, one by one in this batch: give their room back as of a range.
+    """A request to reclaim the disk space of ``start <= key < end``, which this batch deletes key by key.
 
-    What ``DeleteRange`` says of a range with ``frees`` holds for this one too.
+    As with a reclaimable ``DeleteRange``, the caller must never touch the range again.
     """
 
     family: Family
@@ -65,14 +65,14 @@ Op = Put | Delete | DeleteRange | Deleted
 
 
 class WriteBatch:
-    """Operations applied in order, all or none. Plain data: the simulator and tests read ``ops``."""
+    """Operations that are applied atomically and in order. The simulator and tests inspect ``ops`` directly."""
 
     __slots__ = ("ops", "size")
 
     def __init__(self) -> None:
         self.ops: list[Op] = []
         self.size = 0
-        """Bytes of keys and values, for admission and for telling when to flush memtables."""
+        """Total bytes of keys and values, used for admission control and to decide when to flush memtables."""
 
     def put(self, family: Family, key: bytes, value: bytes) -> None:
         """Add a put."""
@@ -85,12 +85,12 @@ class WriteBatch:
         self.size += len(key)
 
     def delete_range(self, family: Family, start: bytes, end: bytes, frees: int = 0) -> None:
-        """Add the deletion of ``start <= key < end``; for ``frees`` (bytes) see ``DeleteRange``."""
+        """Add the deletion of ``start <= key < end``. See ``DeleteRange`` for the meaning of ``frees``."""
         self.ops.append(DeleteRange(family, start, end, frees))
         self.size += len(start) + len(end)
 
     def deleted(self, family: Family, start: bytes, end: bytes, frees: int) -> None:
-        """Say that ``start <= key < end`` was deleted key by key; see ``Deleted``."""
+        """Add a ``Deleted`` for the range ``start <= key < end``, which this batch deletes key by key."""
         self.ops.append(Deleted(family, start, end, frees))
         self.size += len(start) + len(end)
 
@@ -99,116 +99,116 @@ class WriteBatch:
 
 
 class KvView(Protocol):
-    """What may be read."""
+    """The read-only interface of a store."""
 
     def get(self, family: Family, key: bytes) -> bytes | None:
-        """The value of ``key``, or None."""
+        """Return the value of ``key``, or None if it does not exist."""
         ...
 
     def first_key(self, family: Family, start: bytes, end: bytes) -> bytes | None:
-        """The first key with ``start <= key < end``. Its value, which may be large, is not copied, but may be read."""
+        """Return the first key with ``start <= key < end``, or None. Its value may be read but is not copied."""
         ...
 
     def scan(self, family: Family, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Pairs with ``start <= key < end`` in key order (or backwards), as of the moment of the call.
+        """Iterate over the pairs with ``start <= key < end`` in key order, or in reverse order.
 
-        What is not yet taken from the iterator is kept for it: drop it when done.
+        The iterator reads a snapshot taken at the time of the call and pins its data, so release it when done.
         """
         ...
 
 
 class Space(NamedTuple):
-    """Room on the disk of a store, in bytes."""
+    """The disk space of a store."""
 
     free: int
     size: int
-    """Of the whole file system."""
+    """The size of the file system."""
     wanted: int
-    """What should be free before anything is stored that only takes room."""
+    """The free space required to accept writes that consume disk space."""
     unwritten: int
-    """In memtables: takes room once more when it is written out, and yet again when that is rewritten."""
+    """Data in memtables. It needs disk space when it is flushed, and again when it is compacted."""
     covered: int
-    """For so much in memtables ``wanted`` has the room."""
+    """The amount of memtable data that ``wanted`` already allows for."""
 
 
 class WriteStalled(Exception):
-    """The store refused a batch without writing any of it (RocksDB: "Incomplete: write stall"); try again later."""
+    """A write stall: the store rejected the entire batch, and the caller should retry later."""
 
 
 class Kv(KvView, Protocol):
-    """A store. Methods are called from the loop's thread, except ``sync`` and ``flush`` as said there."""
+    """A key-value store. Methods run on the event loop thread unless their documentation names another thread."""
 
     def write(self, batch: WriteBatch) -> None:
-        """Apply ``batch`` atomically, visible at once, not yet durable.
+        """Apply ``batch`` atomically. It is visible immediately but not yet durable.
 
-        Each call that returns takes the next number, with an empty batch too; ``sync`` tells which are durable.
+        Every successful call is assigned the next batch sequence number, even if the batch is empty.
 
         Raises:
-            WriteStalled: nothing was written and no number taken; the same batch may be tried again.
-            StorageError: the outcome is unknown and the store is unusable: the process must end.
+            WriteStalled: Nothing was written and no sequence number was used. The same batch can be retried.
+            StorageError: The outcome is unknown and the store is unusable. The process must exit.
         """
         ...
 
     def sync(self) -> int:
-        """Make every ``write`` that has returned durable; blocks, so it runs in the disk's thread, one call at a time.
+        """Make every completed ``write`` durable. Blocks, so it runs on the disk thread, one call at a time.
 
-        With nothing to do it costs nothing. Call it once more after a second of quiet: it then puts on record what it
-        made durable, for the next open to check.
+        The call is cheap if there is nothing to sync. Call it once more after a second without writes, so that the
+        store persists the last synced sequence number, which the next open verifies.
 
         Returns:
-            The number of the newest write that is durable now. The first write ever is 1, and a store that is opened
-            again counts on: the first call tells from where.
+            The sequence number of the last durable batch. Numbers start at 1 and continue across restarts, so the first
+            call after opening returns the recovered number.
 
         Raises:
-            StorageError: fatal, never to be retried; what is durable is unknown.
+            StorageError: The durable state is unknown. The error is fatal and must not be retried.
         """
         ...
 
     def flush_due(self) -> bool:
-        """Whether enough was written that the driver should pause writes and call ``flush``."""
+        """Return whether the driver should pause writes and call ``flush``."""
         ...
 
     def flush(self) -> None:
-        """Start writing the memtables out; runs in the disk's thread.
+        """Start flushing the memtables. Runs on the disk thread.
 
-        The caller admits no ``write`` from before its last ``sync`` until this returns (DESIGN: WAL switches); one
-        that comes nevertheless raises ``WriteStalled``. Blocks for some milliseconds, longer while the store is
-        behind with earlier flushes.
+        The caller must pause writes from before its last ``sync`` until this method returns (DESIGN: WAL switches). A
+        concurrent ``write`` raises ``WriteStalled``. The call blocks for a few milliseconds, or longer if earlier
+        flushes are still in progress.
 
         Raises:
-            StorageError: fatal, as of ``sync``.
+            StorageError: The flush failed. The error is fatal.
         """
         ...
 
     def tend(self) -> Space | None:
-        """Look for failures that no call reported, and for room; runs in the disk's thread, about once a second.
+        """Check for background errors and measure free disk space. Runs on the disk thread about once per second.
 
         Returns:
-            The room on disk; None when it takes none.
+            The disk space, or None if the store does not track it.
 
         Raises:
-            StorageError: fatal, as of ``sync``.
+            StorageError: The check or a background job failed. The error is fatal.
         """
         ...
 
     def reclaim_due(self) -> bool:
-        """Whether enough is deleted and still on disk for ``reclaim`` to be worth its work."""
+        """Return whether enough deleted data is still on disk to make ``reclaim`` worthwhile."""
         ...
 
     def reclaim(self) -> None:
-        """Give back room on disk of deleted ranges; blocks for as long as it takes to rewrite the files around them.
+        """Reclaim the disk space of deleted ranges. Blocks until the overlapping SST files are compacted.
 
-        Runs in a thread of its own, beside ``write``, ``sync`` and ``flush``; ``close`` ends it.
+        Runs on its own thread, concurrently with ``write``, ``sync`` and ``flush``. ``close`` cancels it.
 
         Raises:
-            StorageError: fatal, as of ``sync``.
+            StorageError: The compaction failed. The error is fatal.
         """
         ...
 
     def close(self) -> None:
-        """Sync, then release the store and its directory; a second call does nothing.
+        """Sync, then close the store and unlock its directory. This method is idempotent.
 
         Raises:
-            StorageError: the last sync failed; all was released nevertheless.
+            StorageError: The final sync failed. The store is closed nevertheless.
         """
         ...

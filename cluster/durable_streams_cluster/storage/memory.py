@@ -1,4 +1,4 @@
-"""The store of ``--in-memory`` nodes and of unit tests: the contract of ``Kv`` in plain Python, durable in nothing."""
+"""A pure-Python, non-durable ``Kv`` for ``--in-memory`` nodes and unit tests."""
 
 from bisect import bisect_left
 from collections.abc import Iterator
@@ -8,11 +8,11 @@ from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.storage.kv import Delete, DeleteRange, Family, Put, WriteBatch
 
 _BLOCK: Final = 512
-"""Keys a block holds before it splits: inserting moves at most this many, and so does the copy after a scan."""
+"""Maximum keys per block. This bounds the work of an insertion and of the copy-on-write after a scan."""
 
 
 class _Block:
-    """A run of neighbouring keys with their values. ``age`` tells whether a scan may still be reading it."""
+    """A sorted run of keys and their values. ``age`` shows whether a scan may still be reading the block."""
 
     __slots__ = ("age", "keys", "values")
 
@@ -23,11 +23,11 @@ class _Block:
 
 
 class _Table:
-    """One family: blocks in key order, and beside them the last key of each to search by.
+    """One column family: a sorted list of blocks, indexed by the last key of each block.
 
-    One sorted list would move megabytes for each insert between a million keys, and a scan would have to copy its
-    whole range to be stable. Blocks are copied on write instead, and only those that a scan may have seen: each scan
-    raises ``age``, and a block older than that is replaced, never changed.
+    With a million keys, a single sorted list would move megabytes per insertion, and a scan would have to copy its
+    entire range to get a stable view. Blocks are copied on write instead, and only if a scan may have seen them. Every
+    scan increments ``age``, and a block with a lower value is replaced rather than modified.
     """
 
     __slots__ = ("age", "blocks", "lasts")
@@ -81,20 +81,20 @@ class _Table:
                 self._cut(first, bisect_left(self.blocks[first].keys, start), place)
                 return
             self._cut(last, 0, place)
-        # From here every key of the blocks between is in the range, and of the first all from ``start`` on.
+        # The range covers all blocks between the first and the last, and the first block from ``start`` onward.
         place = bisect_left(self.blocks[first].keys, start)
         del self.blocks[first + 1 : last], self.lasts[first + 1 : last]
         self._cut(first, place, len(self.blocks[first].keys))
 
     def scan(self, start: bytes, end: bytes) -> list[_Block]:
-        """The blocks that hold the range, which no later write changes."""
+        """Return the blocks that cover the range. Later writes do not modify them."""
         first = bisect_left(self.lasts, start)
         last = bisect_left(self.lasts, end)
         self.age += 1
         return self.blocks[first : last + 1]
 
     def _append(self, key: bytes, value: bytes) -> None:
-        """Beyond the last key: the last block is filled up, not split, so a log's blocks are full."""
+        """Add a key after the last key. Fill the last block instead of splitting it, so that a log has full blocks."""
         if self.blocks and len(self.blocks[-1].keys) < _BLOCK:
             block = self._own(len(self.blocks) - 1)
             block.keys.append(key)
@@ -105,7 +105,7 @@ class _Table:
             self.lasts.append(key)
 
     def _own(self, at: int) -> _Block:
-        """The block at ``at``, replaced by a copy when a scan may be reading it."""
+        """Return the block at ``at`` for writing. Copy it first if a scan may be reading it."""
         block = self.blocks[at]
         if block.age != self.age:
             block = self.blocks[at] = _Block(block.keys.copy(), block.values.copy(), self.age)
@@ -119,7 +119,7 @@ class _Table:
         self.lasts.insert(at, block.keys[-1])
 
     def _cut(self, at: int, start: int, end: int) -> None:
-        """Remove places ``start`` to ``end`` of a block, and the block when nothing is left."""
+        """Remove the slice ``start:end`` from a block, and remove the block if it becomes empty."""
         if start == 0 and end == len(self.blocks[at].keys):
             del self.blocks[at], self.lasts[at]
         elif start < end:
@@ -129,7 +129,7 @@ class _Table:
 
 
 class MemoryKv:
-    """A ``Kv`` that forgets everything when the process ends. ``sync`` promises nothing and costs nothing."""
+    """An in-memory ``Kv``. All data is lost when the process exits, and ``sync`` provides no durability."""
 
     def __init__(self) -> None:
         self._tables = tuple(_Table() for _ in Family)
@@ -137,40 +137,40 @@ class MemoryKv:
         self._closed = False
 
     @property
-    def last_write(self) -> int:
-        """The number of the newest write, 0 before the first."""
+    def last_seq(self) -> int:
+        """The sequence number of the last batch, or 0 before the first."""
         return self._writes
 
     def get(self, family: Family, key: bytes) -> bytes | None:
-        """The value of ``key``, or None.
+        """Return the value of ``key``, or None if it does not exist.
 
         Raises:
-            StorageError: the store is closed.
+            StorageError: The store is closed.
         """
         self._check()
         return self._tables[family].get(key)
 
     def first_key(self, family: Family, start: bytes, end: bytes) -> bytes | None:
-        """The first key with ``start <= key < end``, or None.
+        """Return the first key with ``start <= key < end``, or None.
 
         Raises:
-            StorageError: the store is closed.
+            StorageError: The store is closed.
         """
         return next((key for key, _ in self.scan(family, start, end)), None)
 
     def scan(self, family: Family, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Pairs with ``start <= key < end`` in key order (or backwards), as of the moment of the call.
+        """Iterate over the pairs with ``start <= key < end`` in key order, or in reverse order.
 
-        Later writes do not show; the iterator holds what it has not yet given out, so drop it when done.
+        The iterator reads a snapshot taken at the time of the call and pins its data, so release it when done.
 
         Raises:
-            StorageError: the store is closed.
+            StorageError: The store is closed.
         """
         self._check()
         if start >= end:
             return iter(())
-        # The blocks are taken here and walked in a generator: a generator's body starts at the first ``next``, which
-        # would make the view as of then.
+        # Capture the blocks here. A generator's body does not run until the first ``next``, which would be too late for
+        # the snapshot.
         blocks = self._tables[family].scan(start, end)
         return _backward(blocks, start, end) if reverse else _forward(blocks, start, end)
 
@@ -178,7 +178,7 @@ class MemoryKv:
         """Apply ``batch``.
 
         Raises:
-            StorageError: the store is closed.
+            StorageError: The store is closed.
         """
         self._check()
         tables = self._tables
@@ -192,43 +192,35 @@ class MemoryKv:
         self._writes += 1
 
     def sync(self) -> int:
-        """The number of the newest write.
+        """Return the sequence number of the last batch.
 
         Raises:
-            StorageError: the store is closed.
+            StorageError: The store is closed.
         """
         self._check()
         return self._writes
 
     def flush_due(self) -> bool:
-        """Never: there is nothing to flush to."""
+        """Return False, because this store has no memtables to flush."""
         return False
 
     def flush(self) -> None:
-        """Nothing to do.
-
-        Raises:
-            StorageError: the store is closed.
-        """
+        """Do nothing, or raise ``StorageError`` if the store is closed."""
         self._check()
 
     def tend(self) -> None:
-        """Nothing to look for.
-
-        Raises:
-            StorageError: the store is closed.
-        """
+        """Do nothing, or raise ``StorageError`` if the store is closed."""
         self._check()
 
     def reclaim_due(self) -> bool:
-        """Never: what is deleted is gone."""
+        """Return False, because deletions free their memory immediately."""
         return False
 
     def reclaim(self) -> None:
-        """Nothing to do."""
+        """Do nothing."""
 
     def close(self) -> None:
-        """Forget everything; a second call does nothing."""
+        """Discard all data. This method is idempotent."""
         self._closed = True
         self._tables = tuple(_Table() for _ in Family)
 

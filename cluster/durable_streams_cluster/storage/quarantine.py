@@ -1,8 +1,8 @@
-"""A damaged store of a member: marked, and set aside once the cluster has taken this node in anew.
+"""Quarantine of a corrupt store: mark it, and move it aside once the cluster has readmitted the node.
 
-What the others have is whole, so the node may forget what it had and be sent everything again, under a new incarnation:
-its old votes and acknowledgements never count any more (DESIGN: Identity). Until a leader agrees nothing is touched. If
-a majority is damaged nobody agrees, and what is left of every store stays where it is.
+The other members have intact data, so the node can discard its state and replicate it again under a new instance ID.
+Its old votes and acknowledgements then no longer count (DESIGN: Identity). The store is not touched until a leader
+agrees. If a majority is corrupt, no leader can agree, and every store stays in place.
 """
 
 from pathlib import Path
@@ -12,54 +12,59 @@ from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.storage.data_dir import sync_directory, write_file
 
 _MARK: Final = "needs-repair"
-_STORE: Final = ("db", "durable-turn", "format")
+_STORE: Final = ("db", "synced-batch", "format")
 _MOST: Final = 2
-"""So many damaged stores are kept; more than that is no accident, and somebody should look."""
+"""Maximum number of quarantined stores. Repeated corruption suggests a faulty disk that an operator must check."""
 
 
 def mark(directory: Path, reason: str) -> None:
-    """Note, durably, that the store cannot be trusted; raises StorageError."""
+    """Durably mark the store as corrupt, or raise ``StorageError`` if the marker cannot be written."""
     try:
         write_file(directory / _MARK, reason.encode() + b"\n")
     except OSError as error:
-        raise StorageError(f"{directory / _MARK} cannot be written: {error}") from error
+        raise StorageError(f"cannot write {directory / _MARK}: {error}") from error
 
 
 def is_marked(directory: Path) -> bool:
-    """Whether it was noted that the store cannot be trusted."""
+    """Return whether the store is marked as corrupt."""
     return (directory / _MARK).exists()
 
 
 def check(directory: Path) -> None:
-    """Raise CorruptData when the store cannot be trusted; StorageError when that cannot be told."""
+    """Verify that the store is not marked as corrupt.
+
+    Raises:
+        CorruptData: The store is marked. The message is the recorded reason.
+        StorageError: The marker file cannot be read.
+    """
     try:
         reason = (directory / _MARK).read_text("utf-8", "replace").strip()
     except FileNotFoundError:
         return
     except OSError as error:
-        raise StorageError(f"{directory / _MARK} cannot be read: {error}") from error
+        raise StorageError(f"cannot read {directory / _MARK}: {error}") from error
     raise CorruptData(reason)
 
 
 def check_room(directory: Path) -> None:
-    """Raise StorageError if this directory was repaired too often to do it once more without anybody looking."""
+    """Raise ``StorageError`` if the directory already holds the maximum number of quarantined stores."""
     found = sorted(each.name for each in directory.glob("damaged-*"))
     if len(found) >= _MOST:
         raise StorageError(
-            f"{directory} was damaged again, and holds {' and '.join(found)} of earlier times. Its store is "
-            "not used, and stays where it is. Next step: see what the system says about the disk (dmesg); then remove "
-            "these folders, and start it again"
+            f"{directory} is corrupt again and already contains the quarantined stores {' and '.join(found)}. The "
+            "current store was left in place. Next step: check the kernel log (dmesg) for disk errors, remove these "
+            "directories and restart the node"
         )
 
 
 def set_aside(directory: Path) -> Path:
-    """Move the store into a folder of its own.
+    """Move the store into a new ``damaged-N`` subdirectory and clear the corruption marker.
 
     Returns:
-        Where it is, for people: it may be removed when this node is a voter again.
+        The subdirectory. The operator can remove it once this node is a voter again.
 
     Raises:
-        StorageError: it cannot be moved; nothing is lost.
+        StorageError: The store cannot be moved. No data is lost.
     """
     try:
         number = next(number for number in range(1, 1000) if not (directory / f"damaged-{number}").exists())
@@ -72,5 +77,5 @@ def set_aside(directory: Path) -> Path:
         (directory / _MARK).unlink(missing_ok=True)
         sync_directory(directory)
     except OSError as error:
-        raise StorageError(f"the damaged store in {directory} cannot be set aside: {error}") from error
+        raise StorageError(f"cannot quarantine the corrupt store in {directory}: {error}") from error
     return place

@@ -13,29 +13,30 @@ from durable_streams_cluster.storage.kv import Family, KvView, WriteBatch
 from durable_streams_cluster.storage.stream_store import drop_stream
 
 Pair = tuple[bytes, bytes]
-"""Key and value, in family DATA."""
+"""A key and its value in the DATA column family."""
 
 _SIZES = Struct(">II")
 
 
 class Export:
-    """The state as of now, in slices. It keeps what is deleted meanwhile on disk: drop it when done."""
+    """A point-in-time export of the state, read in chunks. It pins deleted data on disk, so release it when done."""
 
     def __init__(self, kv: KvView, epoch: int) -> None:
-        """``epoch``: under which the state is stored here."""
+        """Start an export of the state that is stored under install epoch ``epoch``."""
         self._epoch = epoch
         self._pairs = kv.scan(Family.DATA, b"", b"\xff")
         self._ahead = next(self._pairs, None)
 
     @property
     def done(self) -> bool:
-        """Whether everything was given out."""
+        """Whether all pairs have been read."""
         return self._ahead is None
 
     def slice(self, max_bytes: int, max_pairs: int) -> tuple[Pair, ...]:
-        """The next pairs: up to so many are looked at, and up to so many bytes given out, or one pair that is larger.
+        """Return the next chunk, scanning at most ``max_pairs`` pairs.
 
-        None, if all that were looked at are of another epoch, which a sweep is about to remove.
+        The chunk holds at most ``max_bytes``, unless a single pair is larger. It is empty if all scanned pairs belong
+        to other epochs that await garbage collection.
         """
         taken: list[Pair] = []
         size = 0
@@ -58,12 +59,12 @@ def _belongs(key: bytes, epoch: int) -> bool:
 
 
 def is_of_group(key: bytes) -> bool:
-    """Whether a key is the group's own (applied state, sessions, install epochs): it has no install epoch."""
+    """Return whether a key holds group-level state (such as applied state or sessions) and has no install epoch."""
     return keys.epoch_of(key) is None
 
 
 def pairs_crc(pairs: tuple[Pair, ...]) -> int:
-    """CRC-32 over the lengths and bytes of all."""
+    """Return the CRC-32 over the lengths and contents of all pairs."""
     crc = 0
     for key, value in pairs:
         crc = crc32(value, crc32(key, crc32(_SIZES.pack(len(key), len(value)), crc)))
@@ -71,17 +72,17 @@ def pairs_crc(pairs: tuple[Pair, ...]) -> int:
 
 
 class Sweep:
-    """One walk over the state, in slices. What is written under other epochs while it walks, another walk finds."""
+    """One incremental garbage collection pass. Keys written to stale epochs during the pass need another pass."""
 
     def __init__(self, kv: KvView) -> None:
         self._kv = kv
         self._at = b""
 
     def slice(self, batch: WriteBatch, keep: frozenset[int], max_keys: int) -> bool:
-        """Look at up to ``max_keys`` keys, and delete those under an epoch that is not one of ``keep``.
+        """Scan up to ``max_keys`` keys, and add deletions to ``batch`` for those whose epoch is not in ``keep``.
 
         Returns:
-            Whether this was the last slice.
+            Whether the pass is complete.
         """
         looked = 0
         while looked < max_keys:
@@ -95,7 +96,7 @@ class Sweep:
         return False
 
     def _look(self, batch: WriteBatch, keep: frozenset[int], key: bytes, value: bytes) -> bool:
-        """Delete what is there, if it is to go; whether the walk goes on somewhere further behind."""
+        """Delete the key or its stream if its epoch is stale. Return whether the cursor skipped ahead."""
         epoch = keys.epoch_of(key)
         if epoch is None:
             return False

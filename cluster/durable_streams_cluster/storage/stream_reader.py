@@ -1,4 +1,4 @@
-"""Committed streams on a ``Kv``, for readers, with a bounded cache of decoded values that only ``remember`` changes."""
+"""Reads of committed streams from a ``Kv``, with a bounded cache of decoded values that commits keep current."""
 
 from bisect import bisect_right
 from collections import OrderedDict
@@ -16,10 +16,13 @@ from durable_streams_cluster.streams.usage import NOTHING, Account
 from durable_streams_cluster.streams.view import GroupState, Record
 
 CACHED = 20_000
-"""Decoded values kept of each kind; about 1 KiB each. In an ``OrderedDict``: to find the oldest, a dict passes all that
-were dropped since it last grew (12 µs, in the mean, of 20,000)."""
+"""Maximum entries per cache, each about 1 KiB.
+
+The caches use ``OrderedDict``. To find its oldest key, a plain dict must skip every entry deleted since its last resize
+(12 µs on average with 20,000 entries).
+"""
 SWEPT = 10_000
-"""Entries that a snapshot replaced, and that are passed over at a time: those who ask hold up the loop."""
+"""Maximum entries of stale install epochs to skip per call, because the scan blocks the event loop."""
 
 _DATA = Family.DATA
 
@@ -36,7 +39,7 @@ class Due(NamedTuple):
 
 
 class _ProducerCache:
-    """At most ``CACHED`` producer states, by stream: a stream is forgotten in the time its own take."""
+    """A cache of up to ``CACHED`` producer states, grouped by stream so that evicting a stream needs no full scan."""
 
     def __init__(self) -> None:
         self._streams: OrderedDict[StreamRef, OrderedDict[str, ProducerState]] = OrderedDict()
@@ -47,7 +50,7 @@ class _ProducerCache:
         return states.get(producer_id) if states is not None else None
 
     def put(self, ref: StreamRef, producer_id: str, state: ProducerState) -> None:
-        """Keep ``state``, dropping the oldest one of the stream that was put to longest ago."""
+        """Cache ``state``. If the cache is full, evict the oldest state of the least recently updated stream."""
         states = self._streams.pop(ref, None) or OrderedDict()
         if states.pop(producer_id, None) is not None:
             self._count -= 1
@@ -66,13 +69,13 @@ class _ProducerCache:
 
 
 class StreamReader:
-    """The committed side: a ``StreamView`` over what is written."""
+    """A ``StreamView`` of the committed state."""
 
     def __init__(self, kv: KvView) -> None:
         self._kv = kv
         value = kv.get(_DATA, keys.INSTALLS)
         self.epoch = (codecs.decode_installs(value) if value is not None else Installs()).current
-        """The install epoch of what is shown (``keys``)."""
+        """The current install epoch (see ``keys``)."""
         self._slots: OrderedDict[str, int] = OrderedDict()
         self._paths: OrderedDict[str, StreamRef] = OrderedDict()
         self._metas: OrderedDict[StreamRef, StreamMeta] = OrderedDict()
@@ -82,18 +85,18 @@ class StreamReader:
         self.applied = codecs.decode_applied(value) if value is not None else AppliedState()
 
     def slot_of(self, path: str) -> int:
-        """See ``StreamView``."""
+        """Return the hash slot of ``path``."""
         slot = self._slots.get(path)
         if slot is None:
             slot = _bounded(self._slots, path, keys.slot_of(path))
         return slot
 
     def group_state(self) -> GroupState:
-        """See ``StreamView``."""
+        """Return the group's counters."""
         return self.applied.group
 
     def find(self, path: str) -> StreamRef | None:
-        """See ``StreamView``."""
+        """Return the stream at ``path``, even if it is soft-deleted, or None."""
         ref = self._paths.get(path)
         if ref is None:
             slot = self.slot_of(path)
@@ -104,7 +107,7 @@ class StreamReader:
         return ref
 
     def meta(self, ref: StreamRef) -> StreamMeta | None:
-        """See ``StreamView``."""
+        """Return the metadata of a stream, or None if the stream does not exist."""
         meta = self._metas.get(ref)
         if meta is None:
             value = self._kv.get(_DATA, keys.meta(ref.slot, self.epoch, ref.id))
@@ -114,7 +117,7 @@ class StreamReader:
         return meta
 
     def producer(self, ref: StreamRef, producer_id: str) -> ProducerState | None:
-        """See ``StreamView``."""
+        """Return the state of a producer in a stream, or None if the producer is unknown."""
         state = self._producers.get(ref, producer_id)
         if state is None:
             value = self._kv.get(_DATA, keys.producer(ref.slot, self.epoch, ref.id, producer_id))
@@ -125,7 +128,7 @@ class StreamReader:
         return state
 
     def account(self, owner: str) -> Account:
-        """What the streams of an owner take."""
+        """Return the storage usage of an owner."""
         account = self._accounts.get(owner)
         if account is None:
             value = self._kv.get(_DATA, keys.account(self.epoch, owner))
@@ -133,14 +136,15 @@ class StreamReader:
         return account
 
     def accounts(self, after: str, limit: int) -> list[tuple[str, Account]]:
-        """At most ``limit`` owners and what their streams take, by name, beginning behind ``after``."""
+        """Return up to ``limit`` owners with their storage usage, sorted by name and starting after ``after``."""
         start, end = keys.account(self.epoch, after) + (b"\0" if after else b""), keys.account(self.epoch + 1, "")
         found = self._kv.scan(_DATA, start, end)
         return [(keys.account_owner(key), codecs.decode_account(value)) for key, value in islice(found, limit)]
 
     def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[Record]:
-        """See ``StreamView``."""
-        # Made here: what is read is as of this call. What was written down anew may be longer than all before its end.
+        """Iterate over the stream's own records after ``position``. Unless ``whole`` is set, the first starts there."""
+        # Start the scan here, so that it reads the state at the time of this call. A compacted record can be longer
+        # than its end position, which makes its start negative, so 0 is not a safe lower bound.
         return self._from(-keys.MAX_U64 if whole else position, self._scan_from(ref, position))
 
     def _scan_from(self, ref: StreamRef, position: int) -> Iterator[tuple[bytes, bytes]]:
@@ -154,16 +158,20 @@ class StreamReader:
             yield record if record.begins >= position else record.between(position, record.end)
 
     def _around(self, ref: StreamRef, position: int) -> tuple[int, tuple[int, ...], int, int] | None:
-        """Of what ends first beyond ``position``: where it begins, ends within (from there) and ends; and its time."""
+        """Return ``(start, append boundaries, end, cluster ms)`` of the first record that ends after ``position``.
+
+        The boundaries are offsets from the start. Return None if there is no such record.
+        """
         for key, value in self._scan_from(ref, position):
             end = keys.record_end(key)
             return *codecs.record_ends(end, value), end, codecs.record_time(value)
         return None
 
     def _within(self, ref: StreamRef, position: int, next_end: int) -> tuple[int, ...]:
-        """Where the appends that are stored together around ``position`` end before ``next_end``, where they all do.
+        """Return the positions of the inner append boundaries of the record after ``position``.
 
-        What is larger than an entry of many appends is one append: nothing ends within, and it is not read.
+        The record ends at ``next_end``. A record that exceeds the size limit of a multi-command log entry must be a
+        single append, so it has no inner boundaries and is not read.
         """
         if next_end - position > MAX_ENTRY_BYTES:
             return ()
@@ -171,18 +179,18 @@ class StreamReader:
         return tuple(found[0] + cut for cut in found[1]) if found is not None else ()
 
     def _first_end(self, ref: StreamRef, position: int) -> int | None:
-        """Where what ends first at ``position`` or beyond does."""
+        """Return the first record end at or after ``position``, or None."""
         start = keys.record(ref.slot, self.epoch, ref.id, position)
         key = self._kv.first_key(_DATA, start, keys.records_end(ref.slot, self.epoch, ref.id))
         return keys.record_end(key) if key is not None else None
 
     def record_ends_at(self, ref: StreamRef, position: int) -> bool:
-        """See ``StreamView``."""
+        """Return whether one of the stream's own appends ends exactly at ``position``."""
         end = self._first_end(ref, position)
         return end is not None and (end == position or position in self._within(ref, position, end))
 
     def last_end(self, ref: StreamRef, position: int) -> int | None:
-        """See ``History``."""
+        """Return the last end position of one of the stream's own appends at or before ``position``, or None."""
         beyond = self._first_end(ref, position + 1)
         ends = self._within(ref, position, beyond) if beyond is not None else ()
         place = bisect_right(ends, position)
@@ -193,7 +201,7 @@ class StreamReader:
         return keys.record_end(last[0]) if last is not None else None
 
     def end_and_time(self, ref: StreamRef, position: int) -> tuple[int, int] | None:
-        """See ``History``."""
+        """Return the end position and cluster time (ms) of the first own append that ends after ``position``."""
         found = self._around(ref, position)
         if found is None:
             return None
@@ -202,13 +210,13 @@ class StreamReader:
         return begins + cuts[beyond] if beyond < len(cuts) else end, stored_ms
 
     def paths(self, prefix: str, after: str, limit: int) -> list[str]:
-        """At most ``limit`` paths that begin with ``prefix``, in order, beginning behind ``after``."""
+        """Return up to ``limit`` paths that start with ``prefix``, sorted and starting after ``after``."""
         start, end = keys.listing_range(prefix, after)
         found = (keys.listing_parts(key) for key, _ in self._kv.scan(_DATA, start, end))
         return list(islice((path for path, epoch in found if epoch == self.epoch), limit))
 
     def switch(self, epoch: int) -> None:
-        """Show what was installed under ``epoch``."""
+        """Switch to the state of install epoch ``epoch`` and clear the caches."""
         self.epoch = epoch
         self._paths.clear()
         self._metas.clear()
@@ -222,7 +230,7 @@ class StreamReader:
         producers: Mapping[StreamRef, Mapping[str, ProducerState]],
         accounts: Mapping[str, Account],
     ) -> None:
-        """Take over what a turn has written, None meaning that it is gone."""
+        """Update the caches with the writes of a committed batch. None marks a deletion."""
         for path, ref in paths.items():
             self._paths.pop(path, None)
             if ref is not None:
@@ -241,19 +249,20 @@ class StreamReader:
             _bounded(self._accounts, owner, account)
 
     def has_windows(self) -> bool:
-        """Whether any stream has a TTL, so that cluster time matters to somebody."""
+        """Return whether any stream may have a TTL, which requires cluster time to advance."""
         start, end = keys.due_range(False, keys.MAX_U64)
         others = 0
         for key, _ in islice(self._kv.scan(_DATA, start, end), SWEPT):
             if keys.epoch_of(key) == self.epoch:
                 return True
             others += 1
-        return others == SWEPT  # Perhaps.
+        return others == SWEPT  # If the scan limit was reached, assume that there is one.
 
     def due(self, *, wall: bool, until_ms: int, limit: int, after: Due | None = None) -> list[Due]:
-        """At most ``limit`` streams whose expiry entry is due, oldest first, beginning behind ``after``.
+        """Return up to ``limit`` due entries of an expiry index, oldest first and starting after ``after``.
 
-        Behind a snapshot there may be fewer, or none, until what it replaced is swept away.
+        After a snapshot is installed, the result may be incomplete or empty until the replaced state is
+        garbage-collected.
         """
         start, end = keys.due_range(wall, until_ms)
         if after is not None:
@@ -270,7 +279,7 @@ class StreamReader:
 
 
 def _bounded(cache: "OrderedDict[K, V]", key: K, value: V) -> V:
-    """Keep ``value`` in ``cache``, dropping the oldest beyond ``CACHED``."""
+    """Insert ``value`` into ``cache`` and return it. Evict the oldest entry if the cache is full."""
     if len(cache) >= CACHED:
         cache.popitem(last=False)
     cache[key] = value

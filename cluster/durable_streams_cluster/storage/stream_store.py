@@ -1,10 +1,11 @@
-"""The write side of stream storage: stages the state machine's writes in a batch.
+"""The write side of stream storage, which stages the state machine's writes in a batch.
 
-``StreamStore`` is the view that the state machine decides on, and includes every write staged since the last
-``commit``. Readers use ``StreamStore.committed``, which shows only batches that were written. Both share one bounded
-cache of decoded values, which only ``commit`` changes.
+``StreamStore`` is the state machine's view, and includes every write staged since the last ``commit``. Readers use
+``StreamStore.committed``, which shows only batches that were written. Both share one bounded cache of decoded values,
+which staged writes reach only through ``commit``.
 
-A few keys are deleted one by one. Many are deleted as a range, whose disk space the store reclaims later.
+Small key ranges are deleted key by key. Large ones get a range tombstone, and the store reclaims their disk space
+later.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -40,14 +41,14 @@ from durable_streams_cluster.streams.view import (
 FEW_KEYS = 64
 """A stream with at most this many keys is deleted key by key."""
 FEW_BYTES = 256 * KIB
-"""A stream with more data of its own is not even read to count its keys: reading holds up the loop."""
+"""A larger stream is deleted as a range without counting its keys, because reading it would block the event loop."""
 WORTH_A_MARK = 16 * KIB
-"""A stream deleted key by key is put on record to be reclaimed from here on; with less, its keys weigh enough."""
+"""The size from which a stream deleted key by key gets a reclaim hint. Below it, the tombstones are sufficient."""
 
 ROW_BYTES = 17
-"""What a record takes in a table file beside its body (measured). Of an answer that came word by word it is most."""
+"""The measured SST overhead of a record in addition to its body. It dominates in token-by-token LLM responses."""
 _FRAME_BYTES = 9
-"""Of that, in its value."""
+"""The part of that overhead that is the record header in the value."""
 
 _DATA = Family.DATA
 _NO_SESSIONS: Mapping[int, Session | None] = {}
@@ -70,54 +71,55 @@ class StreamStore:
     # ------------------------------------------------------------------------------------------------- StreamView
 
     def slot_of(self, path: str) -> int:
-        """See ``StreamView``."""
+        """Return the hash slot of ``path``."""
         return self.committed.slot_of(path)
 
     def group_state(self) -> GroupState:
-        """See ``StreamView``."""
+        """Return the group's counters."""
         return self._applied.group
 
     def find(self, path: str) -> StreamRef | None:
-        """See ``StreamView``."""
+        """Return the stream at ``path``, even if it is soft-deleted, or None."""
         return self._paths[path] if path in self._paths else self.committed.find(path)
 
     def meta(self, ref: StreamRef) -> StreamMeta | None:
-        """See ``StreamView``."""
+        """Return the metadata of a stream, or None if the stream does not exist."""
         return self._metas[ref] if ref in self._metas else self.committed.meta(ref)
 
     def producer(self, ref: StreamRef, producer_id: str) -> ProducerState | None:
-        """See ``StreamView``."""
+        """Return the state of a producer in a stream, or None if the producer is unknown."""
         staged = self._producers.get(ref)
         return (staged and staged.get(producer_id)) or self.committed.producer(ref, producer_id)
 
     def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[Record]:
-        """See ``StreamView``."""
+        """Iterate over the stream's own records after ``position``. Unless ``whole`` is set, the first starts there."""
         staged = [record for record in self._records.get(ref, ()) if record.end > position]
         if not whole:
             staged = [record.between(position, record.end) for record in staged]
         return chain(self.committed.records_after(ref, position, whole=whole), staged)
 
     def record_ends_at(self, ref: StreamRef, position: int) -> bool:
-        """See ``StreamView``."""
+        """Return whether one of the stream's own appends ends exactly at ``position``."""
         staged = any(record.ends_at(position) for record in self._records.get(ref, ()))
         return staged or self.committed.record_ends_at(ref, position)
 
-    # --------------------------------------------------------------------------------------------------- the turn
+    # ---------------------------------------------------------------------------------------------------- Staging
 
     @property
     def applied(self) -> AppliedState:
-        """How far the turn side has come."""
+        """The applied state, including staged writes."""
         return self._applied
 
     def stage(self, batch: WriteBatch, writes: Iterable[Write]) -> None:
-        """Put one command's writes into the turn.
+        """Stage the writes of one command in ``batch``.
 
-        Metas, producers and counters wait for ``finish``: a stream that takes a hundred appends is written once.
+        Metadata, producer states and counters are deferred until ``finish``, so a stream that receives a hundred
+        appends in one batch has its metadata written once.
         """
         staged: list[Record] = []
         last: StreamRef | None = None
         for write in writes:
-            # What an append writes: told apart by type, which is much faster than by pattern.
+            # Fast path for the writes of an append: a type check is much faster than pattern matching.
             if type(write) is PutRecord:
                 ref, record = write.ref, write.record
                 if ref is not last:
@@ -154,22 +156,22 @@ class StreamStore:
             case DropStream(ref, meta):
                 self._drop(batch, ref, meta)
             case PutRecord() | PutMeta():
-                raise AssertionError("staged already")
+                raise AssertionError("stage() handles PutRecord and PutMeta")
 
     def sessions(self) -> dict[int, Session]:
-        """By origin, as stored."""
+        """Return the stored sessions, keyed by the proposer's run ID."""
         start, end = keys.sessions()
         return {
             keys.session_origin(key): codecs.decode_session(value) for key, value in self._kv.scan(_DATA, start, end)
         }
 
     def membership(self) -> Membership | None:
-        """Who belongs to the group, as of the last entry that is applied; None if it was never changed."""
+        """Return the membership at the last applied entry, or None if it has never changed."""
         value = self._kv.get(_DATA, keys.MEMBERSHIP)
         return codecs.decode_membership(value) if value is not None else None
 
     def know_members(self, batch: WriteBatch, membership: Membership) -> None:
-        """Who belongs to the group from here on."""
+        """Stage a new membership in ``batch``."""
         batch.put(_DATA, keys.MEMBERSHIP, codecs.encode_membership(membership))
 
     def finish(
@@ -181,7 +183,7 @@ class StreamStore:
         sessions: Mapping[int, Session | None] = _NO_SESSIONS,
         level: int = 0,
     ) -> None:
-        """End the turn's batch with what was deferred and how far it comes: atomic with the writes themselves."""
+        """Add the deferred writes and the applied state to ``batch``, so that all of them are stored atomically."""
         for origin, session in sessions.items():
             if session is None:
                 batch.delete(_DATA, keys.session(origin))
@@ -199,14 +201,15 @@ class StreamStore:
         batch.put(_DATA, keys.APPLIED_STATE, codecs.encode_applied(self._applied))
 
     def _settle(self, batch: WriteBatch) -> None:
-        """Bring the accounts of owners to where their streams are."""
+        """Stage the changes in owner usage that result from the staged metadata."""
         committed = self.committed
-        # Only of what is gone the owner has to be looked up: of most streams there is none.
+        # Most streams have no owner and are skipped. For a deleted stream, the owner must be looked up.
         streams = (
             (committed.meta(ref), meta) for ref, meta in self._metas.items() if meta is None or meta.owner is not None
         )
         changes = usage.changes(streams)
-        # In one turn this may be called twice: what was made then may be gone now, and changes nothing.
+        # This can run twice for one batch. A stream created before the first call may have been deleted since, so also
+        # recompute the owners that the first call changed.
         for owner in dict.fromkeys([*self._accounts, *changes]):
             account = self._accounts[owner] = committed.account(owner) + changes.get(owner, usage.NOTHING)
             key = keys.account(self._epoch, owner)
@@ -216,7 +219,7 @@ class StreamStore:
                 batch.delete(_DATA, key)
 
     def commit(self) -> None:
-        """The batch was written: show it to readers."""
+        """Publish the staged writes to readers. Call this after the batch has been written."""
         committed = self.committed
         if committed.epoch != self._epoch:
             committed.switch(self._epoch)
@@ -227,8 +230,8 @@ class StreamStore:
                 staged.clear()
 
     def switch(self, applied: AppliedState, epoch: int) -> None:
-        """Go on from a snapshot that was stored under ``epoch``: the turn side now, readers with ``commit``."""
-        assert not any((self._paths, self._metas, self._producers, self._records)), "nothing else is in this turn"
+        """Switch to the snapshot installed under ``epoch``. Readers see it after the next ``commit``."""
+        assert not any((self._paths, self._metas, self._producers, self._records)), "no writes may be staged"
         self._epoch, self._applied = epoch, applied
 
     def _drop(self, batch: WriteBatch, ref: StreamRef, meta: StreamMeta) -> None:
@@ -249,12 +252,15 @@ class StreamStore:
 def drop_stream(
     kv: KvView, batch: WriteBatch, epoch: int, ref: StreamRef, meta: StreamMeta, *, staged: bool = False
 ) -> None:
-    """Delete every key of a stream but its expiry entries; ``staged``: ``batch`` holds records that no scan sees."""
+    """Delete all keys of a stream except its expiry index entries.
+
+    Set ``staged`` if ``batch`` holds records of the stream, which a scan of ``kv`` would miss.
+    """
     batch.delete(_DATA, keys.path(ref.slot, epoch, meta.path))
     batch.delete(_DATA, keys.listing(meta.path, epoch))
     start, end = keys.stream_range(ref.slot, epoch, ref.id)
     at = max(meta.own_start, meta.freed)
-    # No two deleted ranges overlap: the store may be freeing the one before (``kv.DeleteRange``).
+    # Skip the ranges that were deleted earlier, because the store may be compacting them (``kv.DeleteRange``).
     for gap in (Gap(-1, meta.gone), *meta.gaps) if meta.gone else meta.gaps:
         records, kept = keys.records(ref.slot, epoch, ref.id, after=gap.after, upto=gap.upto)
         _delete(kv, batch, start, records, max(0, gap.after - at), staged=staged)
@@ -263,7 +269,7 @@ def drop_stream(
 
 
 def _delete(kv: KvView, batch: WriteBatch, start: bytes, end: bytes, size: int, *, staged: bool) -> None:
-    """Delete a range of a stream's keys, whose values are about ``size`` bytes."""
+    """Delete a range of a stream's keys, whose values total about ``size`` bytes."""
     if staged or size > FEW_BYTES:
         batch.delete_range(_DATA, start, end, frees=size)
         return
@@ -271,7 +277,7 @@ def _delete(kv: KvView, batch: WriteBatch, start: bytes, end: bytes, size: int, 
     if len(few) > FEW_KEYS:
         batch.delete_range(_DATA, start, end, frees=size + _rows(kv, start, end, size) * ROW_BYTES)
     else:
-        # A range tombstone costs every later reader of its neighbourhood; a few keys are deleted one by one.
+        # A range tombstone slows down later reads of nearby keys, so delete a small range key by key.
         for key, _ in few:
             batch.delete(_DATA, key)
         if size >= WORTH_A_MARK:
@@ -279,8 +285,8 @@ def _delete(kv: KvView, batch: WriteBatch, start: bytes, end: bytes, size: int, 
 
 
 def _rows(kv: KvView, start: bytes, end: bytes, size: int) -> int:
-    """About how many records have bodies of ``size`` bytes in all, if they are like the first; 0 if there are none."""
-    # Not from ``start`` on: there may be a thousand producers before the records.
+    """Estimate the number of records in ``size`` bytes from a sample of the first ones. Return 0 if there are none."""
+    # Seek to the first record, because a thousand producer keys may precede it.
     some = islice(kv.scan(_DATA, max(start, keys.records_start(start)), end), FEW_KEYS)
     bodies = [len(value) - _FRAME_BYTES for _, value in some]
     return size * len(bodies) // max(1, sum(bodies))

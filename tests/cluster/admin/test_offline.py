@@ -118,10 +118,10 @@ def flip(data: Path) -> None:
 
 DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
     "stream data SST": (flip, ".sst"),
-    "CURRENT": (lambda data: (data / "db" / "CURRENT").write_bytes(b"x"), "CURRENT is damaged"),
+    "CURRENT": (lambda data: (data / "db" / "CURRENT").write_bytes(b"x"), "CURRENT is corrupt"),
     "no store": (lambda data: shutil.rmtree(data / "db"), "/db is missing"),
-    "no durable-turn": (lambda data: (data / "durable-turn").unlink(), "durable-turn is missing"),
-    "identity": (lambda data: (data / "identity").write_bytes(b"{"), "identity is damaged"),
+    "no synced-batch": (lambda data: (data / "synced-batch").unlink(), "synced-batch is missing"),
+    "identity": (lambda data: (data / "identity").write_bytes(b"{"), "identity is corrupt"),
     "no identity": (lambda data: (data / "identity").unlink(), "identity is missing"),
     "foreign identity": (
         lambda data: IdentityFile(data).write(replace(OLD, incarnation=5)),
@@ -172,11 +172,11 @@ def in_place_of(name: str) -> Callable[[Path], None]:
 
 UNTOLD: dict[str, tuple[Callable[[Path], object], str]] = {
     "lock": (in_place_of("lock"), "lock"),
-    "durable-turn": (in_place_of("durable-turn"), "durable-turn"),
+    "synced-batch": (in_place_of("synced-batch"), "synced-batch"),
     "identity": (in_place_of("identity"), "identity"),
     "quarantine marker": (in_place_of("needs-repair"), "needs-repair"),
-    "an unreleased build": (unsealed, "of an unreleased build"),
-    "a newer format": (lambda data: (data / "format").write_text('{"format": 5}'), "says data format 5"),
+    "an unreleased build": (unsealed, "by an unreleased build"),
+    "a newer format": (lambda data: (data / "format").write_text('{"format": 5}'), "specifies data format 5"),
     "a newer log": (newer, f"needs feature level {FEATURE_LEVEL + 1}"),
 }
 
@@ -283,7 +283,7 @@ def test_wherever_it_is_ended_it_is_what_it_was_or_recovered(
 def test_it_is_recovered_also_if_its_file_cannot_be_written(data: Path) -> None:
     (data / "identity.tmp").mkdir()
     made = recover(inspect_data_dir(data), counting())
-    assert "identity cannot be written" in made.late
+    assert f"cannot write {data / 'identity'}" in made.late
     assert IdentityFile(data).read() == OLD
     assert inspect_data_dir(data).cluster == made.identity.cluster
     (data / "identity.tmp").rmdir()

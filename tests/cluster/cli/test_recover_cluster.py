@@ -165,7 +165,7 @@ def nobody_invents_anything(servers: dict[str, Server]) -> None:
             process = servers[name].process
             assert process is not None
             assert "this node needs repair: " in process.errors
-            assert "put back a copy" not in process.errors
+            assert "preserve this directory" not in process.errors
             assert f"asks {LOOPBACK}:{servers['n1'].ports['peer']}" in process.errors
         said = not_ready(servers["n1"])
         assert "led by nobody (a majority of n1, n2, n3 is needed). Next step: " in said

@@ -46,7 +46,9 @@ def test_it_is_marked_also_if_it_cannot_be_repaired_yet(tmp_path: Path) -> None:
         (tmp_path / f"damaged-{number}").mkdir()
     assert open_store.note_damage(told(tmp_path), damage) is not None
     for _ in range(2):
-        with pytest.raises(StorageError, match=r"holds damaged-1 and damaged-2 .*Next step: .*remove these folders"):
+        with pytest.raises(
+            StorageError, match=r"stores damaged-1 and damaged-2.*Next step: .*remove these directories"
+        ):
             asyncio.run(open_node(told(tmp_path), OPEN))
     (tmp_path / "damaged-1").rmdir()
     node = asyncio.run(open_node(told(tmp_path), OPEN))

@@ -1,7 +1,7 @@
-"""What tests of the store on disk share: turns that say whose they are, crashes, and damage.
+"""Helpers for on-disk store tests: self-identifying batches, simulated crashes and file corruption.
 
-A crash is a copy of the directory while the store is open: the copy has what was written, synced or not. What a power
-cut then does to the bytes that were not synced is done to the copy by hand.
+A crash is simulated by copying the directory while the store is open, so the copy contains all writes, synced or not.
+Tests then modify the unsynced bytes of the copy to simulate a power loss.
 """
 
 import contextlib
@@ -14,15 +14,15 @@ import pytest
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.storage.kv import Family, WriteBatch
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.storage.rocksdb.wal_recovery import FIRST_TURNS, TURNS_KEPT, turn_key
+from durable_streams_cluster.storage.rocksdb.wal_recovery import FIRST_TURNS, SEQ_WINDOW, turn_key
 
 MIB = 1024 * 1024
 LOG, DATA = Family.LOG, Family.DATA
 PAGE = 4096
 
 
-class Hand:
-    """A clock that is moved by hand."""
+class ManualClock:
+    """A clock that advances only when the test sets ``now``."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -37,8 +37,8 @@ class Hand:
         return self.now
 
 
-def reopen(path: Path, clock: Hand | None = None, flush_bytes: int = 4 * MIB) -> RocksKv:
-    return RocksKv.open(path, memory_budget=16 * MIB, flush_bytes=flush_bytes, clock=clock or Hand())
+def reopen(path: Path, clock: ManualClock | None = None, flush_bytes: int = 4 * MIB) -> RocksKv:
+    return RocksKv.open(path, memory_budget=16 * MIB, flush_bytes=flush_bytes, clock=clock or ManualClock())
 
 
 def name(turn: int) -> bytes:
@@ -46,14 +46,14 @@ def name(turn: int) -> bytes:
 
 
 def row(turn: int) -> bytes:
-    """A value that does not compress and says whose it is; several make a page of the WAL."""
+    """Return a 1,200-byte value that identifies its batch. A few of them fill a page of the WAL."""
     return b"%08d" % turn * 150
 
 
 def write(kv: RocksKv, count: int = 1) -> None:
-    """The next turns, each with a row in both families."""
+    """Write ``count`` batches, each with one key in both column families."""
     for _ in range(count):
-        turn = kv.last_write + 1
+        turn = kv.last_seq + 1
         batch = WriteBatch()
         batch.put(LOG, name(turn), b"")
         batch.put(DATA, name(turn), row(turn))
@@ -61,7 +61,7 @@ def write(kv: RocksKv, count: int = 1) -> None:
 
 
 def turns(kv: RocksKv) -> list[int]:
-    """The turns whose rows are there; rows of both families, whole."""
+    """Return the sequence numbers of the stored batches, and assert that each batch is complete."""
     found = [(int.from_bytes(key, "big"), value) for key, value in kv.scan(DATA, b"", b"\xff")]
     assert all(value == row(turn) for turn, value in found)
     assert [key for key, _ in kv.scan(LOG, b"", b"\xff")] == [name(turn) for turn, _ in found]
@@ -69,13 +69,13 @@ def turns(kv: RocksKv) -> list[int]:
 
 
 def written_out(kv: RocksKv) -> None:
-    """Wait for what the last flush began."""
+    """Wait until the flush in progress has finished."""
     while kv._room.writing_out():
         os.sched_yield()
 
 
 def wals(path: Path) -> list[Path]:
-    """The WAL files, oldest first."""
+    """Return the WAL files, oldest first."""
     return sorted((path / "db").glob("*.log"))
 
 
@@ -84,7 +84,7 @@ def wal_size(kv: RocksKv) -> int:
 
 
 def crash(path: Path) -> Path:
-    """The directory as it is now, elsewhere; again while RocksDB's own threads change it under the copy."""
+    """Return a crash image of the directory. Retry if a background flush or compaction changes it during the copy."""
     while True:
         before = _tables(path)
         copy = _copied(path)
@@ -93,7 +93,7 @@ def crash(path: Path) -> Path:
 
 
 def _tables(path: Path) -> set[str]:
-    """Table files, and how long each MANIFEST is: what a flush or a compaction in the background changes."""
+    """Return the SST file names and MANIFEST sizes, which change with every flush or compaction."""
     found = {each.name for each in (path / "db").glob("*.sst")}
     return found | {f"{each.name} {each.stat().st_size}" for each in (path / "db").glob("MANIFEST-*")}
 
@@ -103,7 +103,7 @@ def _copied(path: Path) -> Path:
     shutil.rmtree(copy, ignore_errors=True)
 
     def copy_file(source: str, target: str) -> None:
-        with contextlib.suppress(FileNotFoundError):  # a WAL out of use, removed in the background
+        with contextlib.suppress(FileNotFoundError):  # RocksDB deletes obsolete WALs in the background.
             shutil.copy2(source, target)
 
     return Path(shutil.copytree(path, copy, copy_function=copy_file))
@@ -125,22 +125,22 @@ def cut(path: Path, size: int) -> None:
 
 
 def zero_page_after(path: Path, start: int) -> None:
-    """What a power cut leaves of a page that was never written back, though one behind it was."""
+    """Zero the first page after ``start``, as if a power loss had lost it but kept later pages."""
     page = (start + PAGE - 1) // PAGE * PAGE
     assert page + PAGE < path.stat().st_size
     damage(path, page, bytes(PAGE))
 
 
 def contents(path: Path) -> dict[Path, bytes]:
-    """Every file that is data: not RocksDB's diary, and not what is held or written by opening."""
+    """Return the content of all data files, excluding the info log, locks and files that every open rewrites."""
     names = (path / "db").glob("*")
     skipped = ("LOG", "LOCK", "rocksdict-config")
     found = {each: each.read_bytes() for each in names if not each.name.startswith(skipped)}
-    return found | {path / name: (path / name).read_bytes() for name in ("format", "durable-turn")}
+    return found | {path / name: (path / name).read_bytes() for name in ("format", "synced-batch")}
 
 
 def assert_refused(path: Path, match: str) -> None:
-    """Refused each time, and nothing was changed by it."""
+    """Assert that opening the store fails repeatedly with ``CorruptData`` and modifies nothing."""
     before = contents(path)
     for _ in range(2):
         with pytest.raises(CorruptData, match=match) as refused:
@@ -149,34 +149,34 @@ def assert_refused(path: Path, match: str) -> None:
     assert contents(path) == before
 
 
-def synced_and_recorded(kv: RocksKv, clock: Hand, count: int) -> None:
+def synced_and_recorded(kv: RocksKv, clock: ManualClock, count: int) -> None:
     write(kv, count)
     clock.now += 1000
     kv.sync()
 
 
 def headers(path: Path) -> list[int]:
-    """Where the records of a WAL or MANIFEST begin."""
+    """Return the offsets of the record headers in a WAL or MANIFEST."""
     content, found, at = path.read_bytes(), [], 0
     while at + 7 <= len(content):
         found.append(at)
         at += 7 + int.from_bytes(content[at + 4 : at + 6], "little")
         left = -at % 32768
-        at += left if left < 7 else 0  # no header is split over two blocks
+        at += left if left < 7 else 0  # A header never spans two blocks.
     return found
 
 
 def make_endless(path: Path, header: int) -> None:
-    """One flipped bit: the type of an ordinary record, 1, becomes that of a recycled one, 5."""
+    """Change a record's type to a recyclable type (such as 1 to 5), on which RocksDB's reader hangs."""
     flipped = {1: 5, 2: 6, 3: 7, 4: 5}
     damage(path, header + 6, bytes([flipped[path.read_bytes()[header + 6]]]))
 
 
 def after(lost: range, newest: int) -> list[bytes]:
-    """The turn keys of a store in which the writes ``lost`` never happened."""
+    """Return the sequence keys of a store that ends at batch ``newest`` and has lost the batches ``lost``."""
     present = set(FIRST_TURNS)
     for turn in range(1, newest + 1):
         if turn not in lost:
             present.add(turn)
-            present.discard(turn - TURNS_KEPT)
+            present.discard(turn - SEQ_WINDOW)
     return [turn_key(turn) for turn in sorted(present)]

@@ -1,4 +1,4 @@
-"""Room on the disk: how it is shared, the ballast, and what may not be begun without room."""
+"""The disk space plan, the ballast file and free space measurement."""
 
 import errno
 import os
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.real_disk
 
 GIB = 1024 * MIB
 
-# --- The plan
+# --- Disk plan
 
 
 def test_a_large_disk_has_the_reserve_of_the_readme() -> None:
@@ -51,7 +51,7 @@ def test_every_plan_holds_what_it_must(size: int, reserve: int, append: int, bud
         assert plan.ballast >= 4 * plan.flush_bytes + 2 * plan.inflight_bytes + 16 * MIB
 
 
-# --- The ballast
+# --- Ballast
 
 
 def test_the_ballast_takes_its_room_and_gives_it(tmp_path: Path) -> None:
@@ -80,9 +80,11 @@ def test_a_ballast_that_cannot_be_made_is_said_once(
     monkeypatch.setattr(os, "posix_fallocate", refuse)
     ballast = Ballast(tmp_path / "ballast", MIB)
     ballast.make()
-    assert ballast.missing() == 0, "nobody waits for it"
+    assert ballast.missing() == 0, "a disabled ballast must not reserve space"
     assert not (tmp_path / "ballast").exists()
-    assert "may not open again until 1 MiB of it are free" in caplog.text
+    (warning,) = caplog.records
+    assert "the node may fail to restart on a full disk" in warning.message
+    assert vars(warning)["fields"]["required_mib"] == 1
 
 
 def test_of_a_ballast_that_cannot_be_made_whole_again_the_rest_stays(

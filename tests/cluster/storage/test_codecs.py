@@ -1,4 +1,4 @@
-"""Stored values: they come back as they were, their bytes are settled, and damage is always told as ``CorruptData``."""
+"""Stored values round-trip, their encoding is stable, and decoding errors always raise ``CorruptData``."""
 
 import struct
 from collections.abc import Callable
@@ -163,7 +163,7 @@ def test_what_is_stored_comes_back(name: str) -> None:
 
 @pytest.mark.parametrize("name", STORED)
 def test_the_bytes_are_settled(name: str) -> None:
-    """Disks hold these. When this fails, add fields at the end with a default, and keep the old bytes readable."""
+    """These bytes exist on disks. Add new fields at the end with a default, and keep the old bytes readable."""
     _, stored, _ = STORED[name]
     assert stored.hex() == GOLDEN.get(name), name
 
@@ -198,7 +198,7 @@ def test_a_hard_state_that_is_none_is_corrupt_data_even_with_a_good_checksum(bod
 
 @given(st.sampled_from(sorted(STORED)), st.data())
 def test_damaged_bytes_are_corrupt_data_or_another_value(name: str, data: st.DataObject) -> None:
-    """Never another exception. Entries and the hard state, which carry a checksum, are never another value."""
+    """No other exception is allowed. Entries and the hard state have a checksum, so they never decode differently."""
     value, stored, decode = STORED[name]
     at = data.draw(st.integers(0, len(stored) - 1))
     damage = data.draw(
@@ -232,7 +232,7 @@ def test_another_format_is_refused_not_skipped(name: str, first: bytes) -> None:
 def test_an_unknown_command_is_refused_not_skipped() -> None:
     stored = codecs.encode_proposals([Proposal(Origin(), c.Delete("a"))])
     assert stored.count(b"\x92\x03") == 1
-    with pytest.raises(CorruptData, match="commands cannot be read"):
+    with pytest.raises(CorruptData, match="cannot decode commands"):
         codecs.decode_proposals(stored.replace(b"\x92\x03", b"\x92\x63"))
 
 

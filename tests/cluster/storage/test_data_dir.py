@@ -1,4 +1,4 @@
-"""The data directory: made once, held by one, marked with its format."""
+"""Creation, locking and format versioning of the data directory."""
 
 import json
 import os
@@ -34,7 +34,7 @@ def test_what_belongs_to_others_may_be_there(tmp_path: Path) -> None:
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_child_holds_it_no_longer_than_its_parent(tmp_path: Path) -> None:
-    """A pool of workers lived on, and no node could start again."""
+    """Regression: a worker pool outlived its parent and kept the lock, so the node could not restart."""
     held = DataDir.open(tmp_path)
     reading, writing = os.pipe()
     child = os.fork()
@@ -87,13 +87,15 @@ def test_a_file_is_no_directory(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("error", [PermissionError(13, "Permission denied"), OSError(30, "Read-only file system")])
 def test_one_that_cannot_be_written_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: OSError) -> None:
-    """Injected, for the tests may run as root, who may write anywhere."""
+    """The error is injected because the tests may run as root, which can write anywhere."""
 
     def refuse(*_: object) -> int:
         raise error
 
     monkeypatch.setattr(os, "open", refuse)
-    with pytest.raises(StorageError, match=rf"{tmp_path} (is not writable by user id|cannot be used)") as raised:
+    with pytest.raises(
+        StorageError, match=rf"{tmp_path} is not writable by user ID|cannot use the data directory {tmp_path}:"
+    ) as raised:
         DataDir.open(tmp_path)
     assert str(error) in str(raised.value)
     assert "Next step: " in str(raised.value)
@@ -104,7 +106,7 @@ def test_an_error_of_the_lock_names_it(tmp_path: Path, monkeypatch: pytest.Monke
         raise OSError(5, "Input/output error")
 
     monkeypatch.setattr(os, "ftruncate", fail)
-    with pytest.raises(StorageError, match=rf"Input/output error: '{tmp_path}/lock'.*Next step: see whether"):
+    with pytest.raises(StorageError, match=rf"Input/output error: '{tmp_path}/lock'.*Next step: check that this user"):
         DataDir.open(tmp_path)
 
 
@@ -138,16 +140,16 @@ def test_applied_level_locks_out_older_builds(tmp_path: Path, monkeypatch: pytes
 )
 def test_a_damaged_format_is_refused_and_the_directory_let_go(tmp_path: Path, text: str) -> None:
     (tmp_path / "format").write_text(text)
-    for _ in range(2):  # the second is not DataDirLocked
-        with pytest.raises(CorruptData, match=f"{tmp_path / 'format'} is damaged.*Next step"):
+    for _ in range(2):  # The second attempt must not raise DataDirLocked.
+        with pytest.raises(CorruptData, match=f"{tmp_path / 'format'} is corrupt.*Next step"):
             DataDir.open(tmp_path)
     assert (tmp_path / "format").read_text() == text
 
 
-@pytest.mark.parametrize("left", ["db", "durable-turn"])
-def test_data_without_a_format_is_refused(tmp_path: Path, left: str) -> None:
-    (tmp_path / left).mkdir()
-    with pytest.raises(CorruptData, match=f"format is missing although .* holds {left}"):
+@pytest.mark.parametrize("existing", ["db", "synced-batch"])
+def test_data_without_a_format_is_refused(tmp_path: Path, existing: str) -> None:
+    (tmp_path / existing).mkdir()
+    with pytest.raises(CorruptData, match=f"format is missing although .* contains {existing}"):
         DataDir.open(tmp_path)
 
 
@@ -157,11 +159,11 @@ def test_a_draft_left_by_a_crash_is_no_format(tmp_path: Path) -> None:
     assert json.loads((tmp_path / "format").read_text())["format"] == 1
 
 
-# --- What is on disk, and in which order
+# --- Order of fsync calls
 
 
 class Journal:
-    """Notes which paths were synced, and what was renamed."""
+    """A recorder of fsync and rename calls."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.events: list[tuple[str, Path]] = []
@@ -186,7 +188,7 @@ def test_each_new_directory_is_synced_into_the_one_above(tmp_path: Path, monkeyp
 
 
 def test_one_that_is_there_is_synced_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A start that was killed may have made it and come no further."""
+    """An earlier process may have died after creating the directory and before syncing its parent."""
     journal = Journal(monkeypatch)
     make_directory(tmp_path)
     assert journal.events == [("fsync", tmp_path.parent)]

@@ -1,4 +1,4 @@
-"""Who a directory is: drawn once, kept for life, and never taken for another."""
+"""The identity file: its instance ID is generated once, persists, and is bound to one node name."""
 
 import json
 import zlib
@@ -16,7 +16,7 @@ RECORD = (Member(N1, 7, "host:1"), Member(N2, 2**63 - 1, "[::1]:2", voter=False,
 
 
 def never(bits: int) -> int:
-    raise AssertionError(f"{bits} bits are drawn for a directory that has its number")
+    raise AssertionError(f"requested {bits} random bits although the directory already has an instance ID")
 
 
 @pytest.mark.parametrize(
@@ -60,24 +60,24 @@ def test_zero_is_no_number(tmp_path: Path) -> None:
 def test_a_directory_is_of_one_name_for_life(tmp_path: Path) -> None:
     file = IdentityFile(tmp_path)
     file.write(StoredIdentity(N1, 7))
-    with pytest.raises(ConfigError, match=r"is of node n1, and this node is n2 \(--node\)"):
+    with pytest.raises(ConfigError, match=r"belongs to node n1, but this node is n2 \(--node\)"):
         file.open(N2, never)
     assert file.read() == StoredIdentity(N1, 7)
 
 
 DAMAGED = {
     "empty": b"",
-    "cut": b'{"node":"n1","incarnation":7',
-    "another thing": b"[1]",
-    "no number": b'{"node":"n1"}',
-    "text for a number": b'{"node":"n1","incarnation":"7"}',
+    "truncated": b'{"node":"n1","incarnation":7',
+    "not an object": b"[1]",
+    "missing instance ID": b'{"node":"n1"}',
+    "string instance ID": b'{"node":"n1","incarnation":"7"}',
     "zero": b'{"node":"n1","incarnation":0}',
     "negative": b'{"node":"n1","incarnation":-7}',
     "too large": b'{"node":"n1","incarnation":9223372036854775808}',
     "much too large": b'{"node":"n1","incarnation":%s}' % (b"9" * 5000),
-    "zero on record": b'{"node":"n1","incarnation":7,"cluster":"c","record":[["n1",0,"host:1",true,false]]}',
-    "no member": b'{"node":"n1","incarnation":7,"cluster":"c","record":[{}]}',
-    "no UTF-8": b'{"node":"\xff","incarnation":7}',
+    "member with ID zero": b'{"node":"n1","incarnation":7,"cluster":"c","record":[["n1",0,"host:1",true,false]]}',
+    "invalid member": b'{"node":"n1","incarnation":7,"cluster":"c","record":[{}]}',
+    "invalid UTF-8": b'{"node":"\xff","incarnation":7}',
     "deep": b'{"node":"n1","incarnation":7,"more":' + b"[" * 1_000_000 + b"]" * 1_000_000 + b"}",
 }
 
@@ -86,7 +86,7 @@ DAMAGED = {
 def test_what_is_damaged_is_refused_and_left_alone(tmp_path: Path, content: bytes) -> None:
     place = tmp_path / "identity"
     place.write_bytes(content)
-    with pytest.raises(CorruptData, match=r"identity is damaged: .*Next step: restore it"):
+    with pytest.raises(CorruptData, match=r"identity is corrupt: .*Next step: restore the file"):
         IdentityFile(tmp_path).open(N1, never)
     assert place.read_bytes() == content
 
@@ -110,10 +110,10 @@ def test_any_bit_that_flips_and_any_end_that_is_cut_is_seen(tmp_path: Path) -> N
 
 
 def test_one_without_a_checksum_is_no_node_that_is_alone(tmp_path: Path) -> None:
-    """Of three that were begun by name only: alone, each would be a cluster of its own."""
+    """An unreleased build listed members by name only. If accepted, each of the three would form its own cluster."""
     place = tmp_path / "identity"
     place.write_text(json.dumps({"cluster": "c-1", "node": "n1", "incarnation": 7, "members": ["n1", "n2", "n3"]}))
-    with pytest.raises(StorageError, match=r"is of an unreleased build.*Next step"):
+    with pytest.raises(StorageError, match=r"written by an unreleased build.*Next step"):
         IdentityFile(tmp_path).open(N1, never)
 
 
@@ -124,9 +124,9 @@ def test_what_later_builds_add_is_passed_over(tmp_path: Path) -> None:
 
 def test_it_says_that_it_cannot_be_read_or_written(tmp_path: Path) -> None:
     (tmp_path / "identity").mkdir()
-    with pytest.raises(StorageError, match="identity cannot be read"):
+    with pytest.raises(StorageError, match=r"cannot read .*/identity:"):
         IdentityFile(tmp_path).read()
-    with pytest.raises(StorageError, match="identity cannot be written"):
+    with pytest.raises(StorageError, match=r"cannot write .*/identity:"):
         IdentityFile(tmp_path / "none").write(StoredIdentity(N1, 7))
 
 

@@ -1,4 +1,4 @@
-"""Words for whoever has to repair it: the file, and what to do next."""
+"""Disk error messages name the affected file and the operator's next step."""
 
 import errno
 from pathlib import Path
@@ -14,20 +14,20 @@ FULL = "IO error: No space left on device: While appending to file: /d/db/000020
 
 
 @pytest.mark.parametrize(
-    ("error", "kind", "words"),
+    ("error", "kind", "pattern"),
     [
-        (Exception(CORRUPT), CorruptData, "/d/db/000026.sst .*Next step: keep this directory"),
-        (Exception(FULL), StorageError, "/d/db/000020.log.*The disk is full. Next step: start the node again"),
+        (Exception(CORRUPT), CorruptData, "/d/db/000026.sst .*Next step: preserve this directory"),
+        (Exception(FULL), StorageError, "/d/db/000020.log.*The disk is full. Next step: restart the node"),
         (OSError(errno.ENOSPC, "No space left on device"), StorageError, "The disk is full"),
         (OSError(errno.EDQUOT, "Disk quota exceeded"), StorageError, "The disk is full"),
         (OSError(errno.EIO, "Input/output error"), StorageError, "The disk failed, .*dmesg"),
         (ValueError("odd"), StorageError, "ValueError: odd. The disk failed"),
     ],
 )
-def test_a_failure_names_the_next_step(error: Exception, kind: type[StorageError], words: str) -> None:
+def test_a_failure_names_the_next_step(error: Exception, kind: type[StorageError], pattern: str) -> None:
     made = io_errors.while_running("write", Path("/d"), error)
     assert type(made) is kind
-    with pytest.raises(kind, match=rf"^write failed in /d: .*{words}"):
+    with pytest.raises(kind, match=rf"^write failed in /d: .*{pattern}"):
         raise made
 
 
@@ -45,7 +45,7 @@ def test_the_diary_tells_the_background_errors(tmp_path: Path) -> None:
     line = (
         "[ERROR] [x.cc:3455] [JOB 7] Waiting after background {} error: {}, Accumulated background error counts: {}\n"
     )
-    # Two threads write theirs in any order.
+    # Background threads can log their errors in any order.
     log.write_text("a\n" + line.format("compaction", CORRUPT, 2) + line.format("flush", FULL, 1) + "more\n" * 1000)
 
     def told(known: int, count: int) -> list[tuple[str, str]]:
@@ -53,7 +53,7 @@ def test_the_diary_tells_the_background_errors(tmp_path: Path) -> None:
 
     assert told(0, 2) == [("flush", FULL), ("compaction", CORRUPT)]
     assert told(1, 2) == [("compaction", CORRUPT)]
-    assert told(1, 3) == [("compaction", CORRUPT), (io_errors.UNTOLD, f"{log} may say how")]
+    assert told(1, 3) == [("compaction", CORRUPT), (io_errors.UNTOLD, f"see {log} for details")]
 
 
 @pytest.mark.parametrize(("free", "full"), [(15 * MIB, True), (16 * MIB, False)])

@@ -1,4 +1,4 @@
-"""The key space: keys sort as what they hold, come apart again, and no two kinds share one."""
+"""The key schema: keys sort like their components, can be decoded again, and never collide."""
 
 from collections.abc import Callable
 
@@ -30,7 +30,7 @@ DATA_KEYS = st.one_of(
     st.builds(lambda s, p: made("producer", keys.producer(*s, p), s, p), STREAM, PRODUCER),
     st.builds(lambda s, end: made("record", keys.record(*s, end), s, end), STREAM, U64),
     st.builds(lambda e, o: made("account", keys.account(e, o), e, o), U32, PRODUCER),
-    st.builds(lambda w, at, s: made("due", keys.due(w, at, *s), w, at, s), st.booleans(), U64, STREAM),
+    st.builds(lambda w, due_ms, s: made("due", keys.due(w, due_ms, *s), w, due_ms, s), st.booleans(), U64, STREAM),
 )
 LOG_KEYS = st.one_of(
     st.builds(lambda i: made("entry", keys.entry(i), i), U64),
@@ -83,21 +83,21 @@ def test_the_range_of_a_stream_holds_all_of_it_and_nothing_else(
 
 @given(st.booleans(), U64, U64, STREAM)
 def test_the_range_of_what_is_due_holds_what_is_due(
-    wall: bool, at: int, until: int, stream: tuple[int, int, int]
+    wall: bool, due_ms: int, until: int, stream: tuple[int, int, int]
 ) -> None:
     low, high = keys.due_range(wall, until)
     if until < keys.MAX_U64:
-        assert (low <= keys.due(wall, at, *stream) < high) == (at <= until)
-    assert not low <= keys.due(not wall, at, *stream) < high
-    assert keys.due_parts(keys.due(wall, at, *stream)) == (at, stream[0], stream[2])
+        assert (low <= keys.due(wall, due_ms, *stream) < high) == (due_ms <= until)
+    assert not low <= keys.due(not wall, due_ms, *stream) < high
+    assert keys.due_parts(keys.due(wall, due_ms, *stream)) == (due_ms, stream[0], stream[2])
 
 
 @given(st.booleans(), U64, U64, STREAM, STREAM)
 def test_an_expiry_index_sorts_by_time(
-    wall: bool, at: int, other_at: int, stream: tuple[int, int, int], other: tuple[int, int, int]
+    wall: bool, due_ms: int, other_due_ms: int, stream: tuple[int, int, int], other: tuple[int, int, int]
 ) -> None:
-    if at < other_at:
-        assert keys.due(wall, at, *stream) < keys.due(wall, other_at, *other)
+    if due_ms < other_due_ms:
+        assert keys.due(wall, due_ms, *stream) < keys.due(wall, other_due_ms, *other)
 
 
 @given(PATH, PATH, U32, U32)
@@ -117,11 +117,11 @@ def test_values_come_back(number: int, slot: int) -> None:
 )
 def test_a_path_has_its_slot_for_ever(path: str, slot: int | None) -> None:
     assert 0 <= keys.slot_of(path) < keys.SLOTS
-    assert slot is None or keys.slot_of(path) == slot, "clusters have placed data by this"
+    assert slot is None or keys.slot_of(path) == slot, "existing data is stored under this slot"
 
 
 def test_the_bytes_of_each_kind() -> None:
-    """A change here is a change of what is on disk."""
+    """Changing these bytes changes the on-disk format."""
     made_now = {
         "entry": keys.entry(2),
         "hard state": keys.HARD_STATE,
@@ -152,7 +152,7 @@ def test_the_bytes_of_each_kind() -> None:
 @pytest.mark.parametrize(
     "read", [keys.entry_index, keys.record_end, keys.stream_id, keys.due_parts, keys.listing_parts, keys.path_text]
 )
-@pytest.mark.parametrize("found", [b"\xff", b"S\xff\0", b"L\xff\0\0\0\0\0"])
-def test_what_is_no_key_is_corrupt_data(read: Callable[[bytes], object], found: bytes) -> None:
+@pytest.mark.parametrize("malformed", [b"\xff", b"S\xff\0", b"L\xff\0\0\0\0\0"])
+def test_what_is_no_key_is_corrupt_data(read: Callable[[bytes], object], malformed: bytes) -> None:
     with pytest.raises(CorruptData):
-        read(found)
+        read(malformed)

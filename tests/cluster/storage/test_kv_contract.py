@@ -1,4 +1,4 @@
-"""What every ``Kv`` does, run on each of them."""
+"""The ``Kv`` contract, tested on every implementation."""
 
 import tracemalloc
 from collections.abc import Callable, Iterator
@@ -57,7 +57,7 @@ def test_get_of_nothing_is_none(kv: Kv) -> None:
 
 @pytest.mark.parametrize("flushed", [False, True])
 def test_has_tells_a_key_from_its_neighbours(kv: Kv, *, flushed: bool) -> None:
-    """A seek lands on the next key when there is none; deleted ones, and those of the other family, are no keys."""
+    """A seek for a missing key lands on the next one. Deleted keys and keys of the other column family do not count."""
     kv.write(batch((b"", b""), (b"k", b"1"), (b"k\0", b""), (b"kk", b"3"), (b"m", b"4"), (b"n", b"5")))
     kv.write(batch((b"l", b""), family=LOG))
     gone = WriteBatch()
@@ -137,7 +137,7 @@ def test_a_scan_has_its_start_and_not_its_end(kv: Kv, *, reverse: bool) -> None:
     kv.write(batch(*pairs))
     found = list(kv.scan(DATA, b"k000002", b"k000007", reverse=reverse))
     assert found == (pairs[6:1:-1] if reverse else pairs[2:7])
-    # Bounds that are no keys.
+    # Bounds that are not existing keys.
     assert list(kv.scan(DATA, b"k0000020", b"k0000061", reverse=reverse)) == (pairs[6:2:-1] if reverse else pairs[3:7])
 
 
@@ -179,7 +179,7 @@ def test_a_scan_is_as_of_the_call(kv: Kv, *, reverse: bool) -> None:
 
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_scan_keeps_its_bounds_when_nobody_else_does(kv: Kv, *, reverse: bool) -> None:
-    """RocksDB compares with the caller's bytes in place; freed, they become whatever is allocated next."""
+    """RocksDB keeps a pointer to the caller's bound. If it were freed, a later allocation would overwrite it."""
     pad = b"k" * 300
     kv.write(batch(*((pad + b"%04d" % i, b"") for i in range(1000))))
 
@@ -254,7 +254,7 @@ def test_after_close_everything_but_close_fails(kv: Kv) -> None:
 Op = tuple[str, Family, bytes, bytes | None]
 Step = list[Op] | tuple[Family, bytes, bytes, bool] | str
 
-# Few, short keys: they collide, and ranges begin and end on keys that exist.
+# Use a few short keys, so that they collide and range bounds often equal existing keys.
 KEYS = st.binary(max_size=2).map(lambda key: bytes(byte & 3 for byte in key))
 BOUNDS = KEYS | st.just(b"\xff")
 OPS = st.one_of(
@@ -297,7 +297,7 @@ def apply(kv: Kv, models: dict[Family, dict[bytes, bytes]], ops: list[Op]) -> No
 
 
 def check_steps(kv: Kv, steps: list[Step]) -> None:
-    """Scans are consumed at the end, each compared with the model as it was at its call."""
+    """Run the steps. Consume scans only at the end, and compare each with the model at the time of its call."""
     models: dict[Family, dict[bytes, bytes]] = {LOG: dict(kv.scan(LOG, b"", b"\xff")), DATA: {}}
     models[DATA].update(kv.scan(DATA, b"", b"\xff"))
     scans: list[tuple[Iterator[Pair], list[Pair]]] = []
@@ -327,7 +327,7 @@ def check_steps(kv: Kv, steps: list[Step]) -> None:
     max_examples=150, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 def test_random_batches_agree_with_a_dict(kv: Kv, steps: list[Step]) -> None:
-    """The store is not emptied between examples: each starts from what the one before left."""
+    """The store is not reset between examples, so each one starts from the state that the previous one left."""
     check_steps(kv, steps)
 
 

@@ -53,7 +53,7 @@ def test_staging_writes_nothing_by_itself_and_only_what_is_there() -> None:
 def test_compaction_drops_the_beginning_and_keeps_the_end() -> None:
     kv = MemoryKv()
     log = stored(kv, *range(1, 11))
-    for keep_from in (6, 6, 3):  # never backwards
+    for keep_from in (6, 6, 3):  # The start of the log never moves backwards.
         batch = WriteBatch()
         log.compact(batch, Index(keep_from))
         kv.write(batch)
@@ -64,7 +64,7 @@ def test_compaction_drops_the_beginning_and_keeps_the_end() -> None:
 
 
 def test_a_log_that_is_empty_behind_a_snapshot_begins_with_the_next_entry() -> None:
-    """Started anew in between, nothing says any more where it was: the entries before are not there to be sent."""
+    """After a restart, an empty log does not know its start index. It must not claim to hold earlier entries."""
     kv = MemoryKv()
     log = stored(kv, 8, 9)
     for each in (log, RaftLogStore(kv)):
@@ -76,7 +76,7 @@ def test_a_log_that_is_empty_behind_a_snapshot_begins_with_the_next_entry() -> N
 def test_a_log_without_its_vote_is_refused() -> None:
     kv = MemoryKv()
     stored(kv, 1, hard_state=None)
-    with pytest.raises(CorruptData, match="no term"):
+    with pytest.raises(CorruptData, match="no hard state"):
         RaftLogStore(kv).hard_state()
 
 
@@ -129,5 +129,5 @@ def test_the_size_of_a_long_log_is_judged_by_few_of_its_entries(monkeypatch: pyt
         return bytes(1_000_000) if reads == 100 else get(family, key)
 
     monkeypatch.setattr(kv, "get", one_large)
-    assert sum(size for _, size in log.sizes()) == pytest.approx(1_000_000 + exact, rel=0.05), "it is alone of its size"
+    assert sum(size for _, size in log.sizes()) == pytest.approx(1_000_000 + exact, rel=0.05), "outlier counts once"
     assert RaftLogStore(MemoryKv()).sizes() == []

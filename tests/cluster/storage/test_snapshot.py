@@ -1,4 +1,4 @@
-"""What a snapshot sends: all of one group and epoch, in bounded slices, as of one moment."""
+"""A snapshot export is a point-in-time view of one install epoch, read in bounded chunks."""
 
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.kv import Family, WriteBatch

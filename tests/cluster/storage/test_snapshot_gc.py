@@ -1,4 +1,4 @@
-"""Sweeping removes what other install epochs left, a little at a time, and nothing that is shown."""
+"""Garbage collection incrementally deletes the keys of stale install epochs and keeps the live state."""
 
 from random import Random
 
@@ -18,7 +18,7 @@ from tests.cluster.replica.harness import append, create
 
 
 def filled(kv: MemoryKv, random: Random) -> None:
-    """Some streams under epoch 0, large and small."""
+    """Write streams of various sizes under epoch 0."""
     store = StreamStore(kv)
     batch = WriteBatch()
     for number in range(20):
@@ -35,7 +35,7 @@ def everything(kv: MemoryKv) -> dict[bytes, bytes]:
 
 
 def installed(kv: MemoryKv, epoch: int) -> None:
-    """The same once more, under another epoch."""
+    """Copy the state of epoch 0 to ``epoch``."""
     batch = WriteBatch()
     for key, value in everything(kv).items():
         if keys.epoch_of(key) == 0:
@@ -44,7 +44,7 @@ def installed(kv: MemoryKv, epoch: int) -> None:
 
 
 def swept(kv: MemoryKv, keep: frozenset[int], max_keys: int) -> int:
-    """How many slices it took."""
+    """Run a complete garbage collection pass and return the number of steps."""
     sweep, slices, done = Sweep(kv), 0, False
     while not done:
         batch = WriteBatch()
@@ -54,18 +54,20 @@ def swept(kv: MemoryKv, keep: frozenset[int], max_keys: int) -> int:
     return slices
 
 
-@pytest.mark.parametrize("few", [1, 64])
+@pytest.mark.parametrize("max_point_deletes", [1, 64])
 @pytest.mark.parametrize("max_keys", [1, 7, 1000])
-@pytest.mark.parametrize("kept", [0, 1, 2])
-def test_what_is_kept_is_all_that_is_left(kept: int, max_keys: int, few: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stream_store, "FEW_KEYS", few)
+@pytest.mark.parametrize("live_epoch", [0, 1, 2])
+def test_what_is_kept_is_all_that_is_left(
+    live_epoch: int, max_keys: int, max_point_deletes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream_store, "FEW_KEYS", max_point_deletes)
     kv = MemoryKv()
-    filled(kv, Random(kept))
+    filled(kv, Random(live_epoch))
     installed(kv, 1)
     installed(kv, 2)
     before = everything(kv)
-    slices = swept(kv, frozenset({kept}), max_keys)
-    assert everything(kv) == {key: value for key, value in before.items() if keys.epoch_of(key) in (None, kept)}
+    slices = swept(kv, frozenset({live_epoch}), max_keys)
+    assert everything(kv) == {key: value for key, value in before.items() if keys.epoch_of(key) in (None, live_epoch)}
     assert slices > 1 or max_keys == 1000
 
 
@@ -87,7 +89,7 @@ def test_a_sweep_goes_on_after_a_restart_and_part_of_a_snapshot_is_removed() -> 
 
 
 def test_no_part_of_a_range_that_is_being_freed_is_deleted_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The store may be rewriting the files around it (``kv.DeleteRange``)."""
+    """The store may be compacting the range (``kv.DeleteRange``)."""
     monkeypatch.setattr(stream_store, "FEW_KEYS", 1)
     kv = MemoryKv()
     store = StreamStore(kv)

@@ -1,4 +1,4 @@
-"""Streams on a ``Kv``: two sides that are never mixed, one cache, and what a dropped stream leaves (nothing)."""
+"""Stream storage on a ``Kv``: isolation of staged and committed state, caching, and complete deletion."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -37,7 +37,7 @@ def meta(tail: int = 0, path: str = "s", producers: int = 0) -> StreamMeta:
 
 
 class CountingKv(MemoryKv):
-    """Counts what is read: gets, and the bytes of all values handed out."""
+    """A store that counts ``get`` calls and the bytes of all values it returns."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -60,14 +60,14 @@ class CountingKv(MemoryKv):
 
 
 class Nothing:
-    """A ``Kv`` in which nothing is found."""
+    """A ``Kv`` stub that has no keys."""
 
     def get(self, *_: Any) -> None:
         return None
 
 
 class Turn:
-    """A store and the batch of its turn."""
+    """A ``StreamStore`` with the batch that it is currently staging."""
 
     def __init__(self, kv: MemoryKv | None = None) -> None:
         self.kv = kv or MemoryKv()
@@ -191,11 +191,11 @@ def test_appends_that_are_stored_together_end_where_each_did(committed: bool) ->
 @pytest.mark.parametrize("committed", [True, False])
 def test_what_is_read_whole_may_be_longer_than_all_before_its_end(committed: bool) -> None:
     turn = filled(2)
-    turn.stage(PutRecord(REF, Record(4, b"written down anew"), 7))
+    turn.stage(PutRecord(REF, Record(4, b"compacted content"), 7))
     if committed:
         turn.end(2)
     view = turn.store.committed if committed else turn.store
-    assert list(view.records_after(REF, 2, whole=True)) == [Record(4, b"written down anew")]
+    assert list(view.records_after(REF, 2, whole=True)) == [Record(4, b"compacted content")]
 
 
 def test_what_is_kept_of_appends_that_are_stored_together() -> None:
@@ -209,7 +209,7 @@ def test_what_is_kept_of_appends_that_are_stored_together() -> None:
     turn.stage(DropRecords(REF, 0, 6))
     turn.end(3)
     assert list(reader.records_after(REF, 6)) == [Record(8, b"ef"), Record(9, b"g")]
-    assert next(reader.records_after(REF, 0)).appends == [b"abc", b"d", b"ef"], "whole, until its end goes"
+    assert next(reader.records_after(REF, 0)).appends == [b"abc", b"d", b"ef"], "kept until its end is trimmed"
     turn.stage(DropRecords(REF, 6, 8))
     turn.end(4)
     assert list(reader.records_after(REF, 0)) == [Record(9, b"g")]
@@ -243,7 +243,7 @@ def test_a_dropped_stream_leaves_nothing(records: int, by_range: bool) -> None:
     assert by_range or sum(isinstance(op, Delete) for op in batch.ops) == records + 5
     assert turn.store.committed.find("s") is None
     assert turn.store.committed.producer(REF, "p") is None
-    assert len(turn.data()) == 1 + 2 * 4, "the counters, and two neighbours"
+    assert len(turn.data()) == 1 + 2 * 4, "expected only the applied state and two neighbours"
 
 
 def test_a_stream_made_and_dropped_in_one_turn_leaves_nothing() -> None:
@@ -263,7 +263,7 @@ def test_a_stream_made_and_dropped_in_one_turn_leaves_nothing() -> None:
 @pytest.mark.parametrize("start", [0, 10 * FEW_BYTES])
 @pytest.mark.parametrize("last", [FEW_BYTES // 2, FEW_BYTES // 2 + 1])
 def test_a_long_stream_is_not_read_to_be_dropped(start: int, last: int) -> None:
-    """What counts is the data of its own: not what a fork inherits."""
+    """Only the stream's own data counts, not the data that a fork inherits."""
     kv = CountingKv()
     turn = Turn(kv)
     ends = [start + FEW_BYTES // 2, start + FEW_BYTES // 2 + last]
@@ -279,13 +279,13 @@ def test_a_long_stream_is_not_read_to_be_dropped(start: int, last: int) -> None:
     by_range = any(isinstance(op, DeleteRange) for op in turn.batch.ops)
     assert by_range is (last > FEW_BYTES // 2)
     assert (kv.value_bytes == 0) is by_range
-    assert any(isinstance(op, Deleted) for op in turn.batch.ops) is not by_range, "to be reclaimed either way"
+    assert any(isinstance(op, Deleted) for op in turn.batch.ops) is not by_range, "must be reclaimed either way"
     turn.end(2)
     assert turn.data() == [keys.APPLIED_STATE]
 
 
 def test_what_small_appends_take_beside_their_bytes_counts() -> None:
-    """Of an answer that came word by word it is most; such streams waited for ever to give their room back."""
+    """Regression: overhead dominates in token-by-token responses, so such streams were never reclaimed."""
     for each in (1, 200):
         turn = Turn()
         count = 5 * FEW_KEYS
@@ -301,7 +301,7 @@ def test_what_small_appends_take_beside_their_bytes_counts() -> None:
 
 @pytest.mark.parametrize("with_record", [False, True])
 def test_what_a_turn_staged_for_a_stream_it_drops_never_reaches_the_batch(with_record: bool) -> None:
-    """But records, which a range deletion behind them takes back; and what was written of it before goes too."""
+    """Records are the exception: they are already in the batch, and a later range deletion removes them."""
     turn = filled()
     neighbour = StreamRef(REF.slot, REF.id + 1)
     for ref in (REF, neighbour):
@@ -325,7 +325,7 @@ def test_what_a_turn_staged_for_a_stream_it_drops_never_reaches_the_batch(with_r
 
 
 def test_a_stream_is_dropped_in_the_time_its_own_producers_take() -> None:
-    """However many other streams have producers, in the cache or in this turn."""
+    """The cost must not depend on the cached or staged producers of other streams."""
     compared = 0
 
     class CountingRef(StreamRef, frozen=True, array_like=True):
@@ -362,7 +362,7 @@ def test_the_cache_of_producers_is_bounded_over_all_streams(monkeypatch: pytest.
         turn.end(index)
 
     def cached() -> list[str]:
-        """Told from a reading that leaves the cache as it was."""
+        """Return the cached producers. Use an empty store, so that a miss cannot fill the cache."""
         committed = turn.store.committed
         with monkeypatch.context() as patch:
             patch.setattr(committed, "_kv", Nothing())

@@ -22,7 +22,7 @@ FILES: Final[Mapping[str, Sequence[str]]] = {
     "CURRENT": ["db/CURRENT"],
     "OPTIONS": ["db/OPTIONS-*", "db/IDENTITY", "db/rocksdict-config.json"],
     "format": ["format"],
-    "durable-turn": ["durable-turn"],
+    "synced-batch": ["synced-batch"],
     "identity": ["identity"],
     INSTALLING: ["db/*.log", "db/*.sst"],
 }

@@ -28,7 +28,7 @@ KINDS: Final[Mapping[str, Inject]] = {
     "flipped bit: IDENTITY": partial(files.flipped, pattern="db/IDENTITY"),
     "flipped bit: rocksdict-config.json": partial(files.flipped, pattern="db/rocksdict-config.json"),
     "flipped bit: format": partial(files.flipped, pattern="format"),
-    "flipped bit: durable-turn": partial(files.flipped, pattern="durable-turn"),
+    "flipped bit: synced-batch": partial(files.flipped, pattern="synced-batch"),
     **{f"sync fails: {file}": partial(running.failing, file=file, kind=Kind.SYNC) for file in running.CALLS},
     **{f"write fails: {file}": partial(running.failing, file=file, kind=Kind.WRITE) for file in running.CALLS},
     "any call fails during a start": running.failing_start,

@@ -26,7 +26,7 @@ CALLS: Final = {
     "WAL": ("data/db/*.log", 300),
     "SST": ("data/db/*.sst", 12),
     "MANIFEST": ("data/db/MANIFEST-*", 8),
-    "durable-turn": ("data/durable-turn", 3),
+    "synced-batch": ("data/synced-batch", 3),
 }
 """Name → pattern, and up to how many of the calls pass before one fails."""
 MANY: Final = 1500
@@ -49,7 +49,11 @@ def failing(folder: Path, seed: str, file: str, kind: Kind) -> str:
         life.load(MANY if may_go_on else NEVER)
         hit = server.shim.counts(rule)[1]
         server.shim.clear()
-        if may_go_on and hit and "rewriting files lacked room" in (folder / "stderr.log").read_text(errors="replace"):
+        if (
+            may_go_on
+            and hit
+            and "compaction ran out of disk space" in (folder / "stderr.log").read_text(errors="replace")
+        ):
             life.go_on()
             return WENT_ON
         words = life.last_words()

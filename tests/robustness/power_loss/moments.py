@@ -10,7 +10,7 @@ from collections import defaultdict
 from tests.robustness.power_loss.journal import DONE, SYNCS, Change, Model
 from tests.robustness.power_loss.shim import Kind
 
-ENDINGS = {".log": "WAL", "durable-turn": "durable-turn", ".sst": "table"}
+ENDINGS = {".log": "WAL", "synced-batch": "synced-batch", ".sst": "table"}
 
 
 def moments(model: Model) -> dict[str, list[int]]:
@@ -41,13 +41,13 @@ def _class(sync: Change) -> str:
 
 def suspicious(model: Model) -> list[int]:
     """Moments at which two WALs in use hold bytes that are not synced, or one does while a turn is put on record."""
-    files = [each for each in model.records if each.state == DONE and each.path.endswith((".log", "durable-turn"))]
+    files = [each for each in model.records if each.state == DONE and each.path.endswith((".log", "synced-batch"))]
     events = sorted((each.offset if each.kind is Kind.SYNC else each.at, each.at, each) for each in files)
     unsynced: defaultdict[str, set[int]] = defaultdict(set)
     found = []
     for when, _, each in events:
         wals = sum(map(bool, unsynced.values()))
-        if each.path.endswith("durable-turn"):
+        if each.path.endswith("synced-batch"):
             found += [when + 1] if each.kind is Kind.SYNC and wals else []
         elif each.kind is Kind.WRITE:
             unsynced[each.path].add(each.at)

@@ -21,7 +21,7 @@ def probe(directory: Path) -> dict[str, object]:
         alone(kv, Now(0, 0))
     finally:
         kv.close()
-    return {"turn": kv.last_write}
+    return {"turn": kv.last_seq}
 
 
 if __name__ == "__main__":

@@ -20,13 +20,13 @@ from tests.support.server_process import ROOT, NotReadyError, Server
 
 FLUSH_BYTES: Final = (16 << 10, 64 << 10, 256 << 10, 2 << 20, 64 << 20)
 KEPT_LOG_BYTES: Final = (64 << 10, 1 << 20, 16 << 20)
-FILES: Final = ("*/MANIFEST-*", "*.sst", "*/CURRENT", "*.dbtmp", "*/durable-turn", "*/db", "*.log")
+FILES: Final = ("*/MANIFEST-*", "*.sst", "*/CURRENT", "*.dbtmp", "*/synced-batch", "*/db", "*.log")
 """Files that the kill may wait for a call on."""
 EVENTS: Final = (
     (Kind.CREATE, "*.log"),
     (Kind.CREATE, "*.log"),
     (Kind.UNLINK, "*.log"),
-    (Kind.WRITE, "*/durable-turn"),
+    (Kind.WRITE, "*/synced-batch"),
     (Kind.WRITE, "*/MANIFEST-*"),
     (Kind.CREATE, "*.sst"),
 )

@@ -248,7 +248,7 @@ for text in (b"1", b"2", b"3"):
 other = os.open("b.log", os.O_RDWR | os.O_CREAT)
 os.write(other, b"4")
 os.write(file, b"5")
-record = os.open("durable-turn", os.O_RDWR | os.O_CREAT)
+record = os.open("synced-batch", os.O_RDWR | os.O_CREAT)
 os.fsync(other)
 os.fsync(record)
 os.fsync(file)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from tests.cluster.storage.crashes import MIB, Hand, turns
+from tests.cluster.storage.crashes import MIB, ManualClock, turns
 from tests.robustness.power_loss.cut import LAWFUL, NAMES_ONLY, NOTHING, Disk, leave
 from tests.robustness.power_loss.shim import ANY, KILL, Rule, Shim
 from tests.support.server_process import clean_environment
@@ -23,13 +23,13 @@ PROGRAM = """
 import os, signal, sys
 from pathlib import Path
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from tests.cluster.storage.crashes import MIB, Hand, write
+from tests.cluster.storage.crashes import MIB, ManualClock, write
 
-kv = RocksKv.open(Path(sys.argv[1]), memory_budget=16 * MIB, flush_bytes=4 * MIB, clock=Hand())
+kv = RocksKv.open(Path(sys.argv[1]), memory_budget=16 * MIB, flush_bytes=4 * MIB, clock=ManualClock())
 for step in (kv.sync, kv.flush, kv.sync, kv.flush, kv.sync):
     write(kv)
     step()
-    print(kv.last_write, flush=True)
+    print(kv.last_seq, flush=True)
 kv.close()
 print("closed", flush=True)
 os.kill(os.getpid(), signal.SIGKILL)
@@ -63,10 +63,10 @@ class Store:
 
     def check(self, place: Path) -> None:
         """Open what a power cut left: it is not refused, and holds every acknowledged turn."""
-        kv = RocksKv.open(place / "data", memory_budget=16 * MIB, flush_bytes=4 * MIB, clock=Hand())
+        kv = RocksKv.open(place / "data", memory_budget=16 * MIB, flush_bytes=4 * MIB, clock=ManualClock())
         try:
-            assert turns(kv) == list(range(1, kv.last_write + 1))
-            assert kv.last_write >= self.synced
+            assert turns(kv) == list(range(1, kv.last_seq + 1))
+            assert kv.last_seq >= self.synced
         finally:
             kv.close()
 

@@ -1,4 +1,4 @@
-"""Which file is damaged: RocksDB says it of most blocks of table files, and of nothing else."""
+"""Identification of the corrupt file when RocksDB does not name it. RocksDB names it only for most SST blocks."""
 
 import contextlib
 import re
@@ -12,17 +12,17 @@ _NAMED: Final = re.compile(r"/\S*/(?:\d+\.sst|MANIFEST-\d+)")
 _TABLE: Final = re.compile(r"\d+\.sst")
 _REASON: Final = re.compile(r"(Corruption: [^/]*?)(?:  The file .*)?$")
 _MOST_TABLES: Final = 10_000
-"""Looking at one takes less than a millisecond."""
+"""Maximum number of SST files to probe. One probe takes less than a millisecond."""
 
 
 def wals(database: Path) -> list[Path]:
-    """The write-ahead log files, oldest first."""
-    # Not what somebody else may have put there.
+    """Return the WAL files, oldest first."""
+    # Ignore unrelated *.log files.
     return sorted((wal for wal in database.glob("*.log") if wal.stem.isdecimal()), key=lambda wal: int(wal.stem))
 
 
 def full_wals(database: Path) -> list[Path]:
-    """Those that hold anything; RocksDB removes old ones in the background."""
+    """Return the non-empty WAL files, oldest first. RocksDB may delete old ones concurrently."""
     found = []
     for wal in wals(database):
         with contextlib.suppress(FileNotFoundError):
@@ -32,28 +32,29 @@ def full_wals(database: Path) -> list[Path]:
 
 
 def describe(database: Path, error: BaseException) -> str:
-    """What RocksDB says against the files in ``database``, and which of them it means."""
+    """Return a message that names the corrupt file in ``database`` and quotes RocksDB's error."""
     table = None if _TABLE.search(str(error)) else find_table(database, error)
     named = _NAMED.search(str(error))
     if table is None and named is not None:
-        return f"{named[0]} is damaged ({error})"
+        return f"{named[0]} is corrupt ({error})"
     logs = " or ".join(map(str, full_wals(database)))
-    return f"{table or logs or database} is damaged ({error})"
+    return f"{table or logs or database} is corrupt ({error})"
 
 
 def find_table(database: Path, error: BaseException) -> Path | None:
-    """The table file whose head or properties are damaged in the way that ``error`` says, without its name.
+    """Return the SST file whose corrupt metadata caused ``error``, or None if it cannot be identified.
 
-    RocksDB opens table files while it reads a MANIFEST, or when they are first read, and then says only what is wrong,
-    or even blames the MANIFEST. Asked to take such a file into another database, it says the same thing again; it says
-    something else, and takes nothing, of every sound one, for none was made to be taken.
+    RocksDB opens SST files while it reads the MANIFEST, or on first access. If that fails, it reports the problem
+    without the file name, or even blames the MANIFEST. This function tries to ingest each file into a scratch database.
+    The corrupt file fails with the same message. An intact file fails with a different one, because it was not written
+    for ingestion.
     """
     reason = _REASON.search(str(error))
     if reason is None:
         return None
     aside = database.with_name("inspect")
     shutil.rmtree(aside, ignore_errors=True)
-    with contextlib.suppress(Exception):  # whatever it is: this is only about a name in a message
+    with contextlib.suppress(Exception):  # Best effort: the result only improves an error message.
         options = Options(raw_mode=True)
         options.create_if_missing(True)
         other = Rdict(str(aside), options)
@@ -68,9 +69,9 @@ def find_table(database: Path, error: BaseException) -> Path | None:
 
 
 def find_file(database: Path, call: str, error: BaseException) -> Path | None:
-    """The file that a failed call was about, when RocksDB's words do not say it."""
+    """Return the file that a failed operation accessed, for errors in which RocksDB does not name it."""
     table = find_table(database, error)
-    if table is None and call == "sync":  # "Writer has previous error": a sync of its own threads failed before ours
+    if table is None and call == "sync":  # "Writer has previous error": a background WAL sync failed before this one.
         return next(reversed(full_wals(database)), None)
     return table
 

@@ -1,4 +1,4 @@
-"""What RocksDB takes of the disk beside the data: how much that can be, and what it may not begin for lack of room."""
+"""Protection against a full disk: pauses compactions and releases the ballast when free space is low."""
 
 import contextlib
 import logging
@@ -18,13 +18,13 @@ from durable_streams_cluster.storage.rocksdb.lsm_levels import change, largest_r
 _log: Final = logging.getLogger(__name__)
 
 _CALM: Final = 4
-"""With so many times the reserve free, what rewriting files may take is not worth asking about."""
+"""If free space is at least this multiple of the reserve, compaction sizes are not estimated."""
 _STEADY: Final = 5
-"""So many looks in a row nothing else must have taken room before the ballast gives any."""
+"""Consecutive checks without a drop in free space that are required before the ballast is released."""
 _REST: Final = 10
-"""Looks without rewriting files after it lacked room: RocksDB asks every five seconds whether it has some again."""
+"""Checks to pause compactions for after one ran out of space. RocksDB polls for free space every five seconds."""
 _OPENING: Final = 8 * MIB
-"""What opening takes beside the memtables: a new MANIFEST, options, RocksDB's diary."""
+"""Space needed to open the store, excluding the memtable flush: a new MANIFEST, OPTIONS file and info log."""
 
 _PROPERTIES: Final = {
     "memtable_bytes": "rocksdb.cur-size-all-mem-tables",
@@ -36,13 +36,13 @@ _PROPERTIES: Final = {
 
 
 def make_room(database: Path, share: Share) -> bool:
-    """Before the store is opened: give up the ballast when opening would fail for lack of room.
+    """Shrink the ballast if the store would otherwise lack the disk space to open.
 
     Returns:
-        Whether there is so much room that table files may be rewritten from the first moment.
+        Whether there is enough free space to open the store with compactions enabled.
 
     Raises:
-        OSError: as the system says.
+        OSError: The disk cannot be measured or the ballast cannot be truncated.
     """
     found = share.measure(database)
     if found.free < _OPENING + wal_bytes(database) and not found.few_files:
@@ -51,13 +51,15 @@ def make_room(database: Path, share: Share) -> bool:
 
 
 def make_hidden_room(database: Path, share: Share) -> bool:
-    """After the store could not be opened for lack of room, though there is enough: so a quota is used up.
+    """Shrink the ballast after an open failed for lack of space, if the cause is an exhausted quota.
+
+    A quota is assumed if the file system reports enough free space.
 
     Returns:
-        Whether the ballast gave what opening takes, or some of it.
+        Whether any space was released.
 
     Raises:
-        OSError: as the system says.
+        OSError: The disk cannot be measured or the ballast cannot be truncated.
     """
     enough = share.measure(database).free >= _OPENING + wal_bytes(database)
     return enough and _give_room(database, share, 0)
@@ -65,87 +67,99 @@ def make_hidden_room(database: Path, share: Share) -> bool:
 
 def _give_room(database: Path, share: Share, free: int) -> bool:
     needed = _OPENING + wal_bytes(database)
-    # No more than is needed: something else may be eating up the disk, and deleted data will want some, too.
+    # Release only what is needed: another process may be filling the disk, and reclaiming deleted data needs space too.
     given = share.ballast.give(needed - free)
     if given:
         _log.warning(
-            "the disk is full: %d MiB are free, and opening takes up to %d; the ballast gives %d",
-            *_mib(free, needed, given),
+            "disk is full; shrank the ballast file to open the store",
+            extra={"fields": {"free_mib": free // MIB, "required_mib": needed // MIB, "released_mib": given // MIB}},
         )
     return given > 0
 
 
 def wal_bytes(database: Path) -> int:
-    """Bytes in write-ahead log files."""
+    """Return the total size of the WAL files, in bytes."""
     if not database.exists():
         return 0
     total = 0
     with os.scandir(database) as files:
         for file in files:
             if file.name.endswith(".log"):
-                with contextlib.suppress(FileNotFoundError):  # dropped after a flush, just now
+                with contextlib.suppress(FileNotFoundError):  # RocksDB has just deleted it after a flush.
                     total += file.stat().st_size
     return total
 
 
 class Room:
-    """Watches the disk for a store that is open. ``look`` is the disk thread's, the rest anybody's."""
+    """The disk space monitor of an open store. ``look`` runs on the disk thread; any thread can query the state."""
 
     def __init__(
         self, database: Rdict, families: tuple[Rdict, ...], path: Path, share: Share | None, *, compacting: bool
     ) -> None:
-        """``families`` are those of ``Family``, and ``database`` the default one; RocksDB's files are in ``path``."""
+        """Initialize the monitor.
+
+        Args:
+            database: The default column family.
+            families: The other column families, in the order of ``Family``.
+            path: The RocksDB directory.
+            share: The disk space budget, or None to disable monitoring.
+            compacting: Whether the store was opened with compactions enabled.
+        """
         self._all = (*families, database)
         self._families = families
         self._path = path
         self._share = share
         self._allowed = [compacting] * len(families)
-        """Which families' files may be rewritten. The default one's are always: it has next to nothing."""
+        """Whether each column family may compact. The default column family is tiny and always may."""
         self._said = False
         self._free = 0
-        """As of the last look."""
+        """Free bytes at the last check."""
         self._steady = 0
-        """For how many looks nothing else took room."""
+        """Consecutive checks at which free space has not dropped."""
         self._errors = 0
-        """Failures of RocksDB's threads that are known."""
+        """The number of RocksDB background errors that were already handled."""
         self._untold = False
-        """The last one was not in RocksDB's diary, which is written after it is counted."""
+        """Whether the last error was missing from the info log. RocksDB counts an error before it logs it."""
         self._rest = 0
-        """Looks until files may be rewritten again."""
+        """Remaining checks until compactions may resume."""
         self.low = False
-        """Whether room is so scarce that everything which gives some back comes first."""
+        """Whether free space is so low that reclaiming it takes priority."""
         if not compacting:
             _let_rewrite(database, on=True)
 
     @property
     def rewritten(self) -> Sequence[bool]:
-        """Which families' files may be rewritten, in the order of ``Family``; the default one is the last."""
+        """Whether each column family may compact, in the order of ``Family``, followed by the default one."""
         return (*self._allowed, True)
 
     @property
     def compacting(self) -> bool:
-        """Whether files of streams may be rewritten."""
+        """Whether the DATA column family may compact."""
         return self._allowed[Family.DATA]
 
     def writing_out(self) -> bool:
-        """Whether memtables are being written out."""
+        """Return whether a memtable flush is in progress."""
         return any(family.property_int_value("rocksdb.num-immutable-mem-table") for family in self._all)
 
     def lacked(self) -> bool:
-        """Whether rewriting files failed just now."""
+        """Return whether a compaction may have failed recently."""
         return self._rest > 0 or self._failures() > self._errors
 
     def background_failure(self) -> tuple[str, Exception] | None:
-        """What RocksDB's own threads failed at, and how; the next write would say it, and not of everything.
+        """Return the name and error of a fatally failed background job, or None.
 
-        Rewriting files that only lacked room is none: all is as it was before, and RocksDB goes on. But a second such
-        failure before it found room again makes it write its memtables out by itself then, and so switch its WAL. So
-        nothing is rewritten for a while after the first, and the second is a failure. What was to be rewritten when the
-        first one failed is put off by RocksDB itself (``io_errors.is_put_off``): that is counted, too, once a family,
-        and is none. Several may come between two looks: the diary tells them apart.
+        Without this check, an error would surface only at the next write, and some errors never would.
+
+        One compaction that runs out of space is not fatal: the data is unchanged and RocksDB continues. But after a
+        second such failure, RocksDB flushes its memtables when it finds free space again, and so switches the WAL on
+        its own. Compactions are therefore paused after the first failure, and a second one is fatal.
+
+        RocksDB defers the compactions that were pending at the first failure (``io_errors.is_put_off``). It counts one
+        error per column family for that, which is ignored. Several errors can occur between two checks, so they are
+        classified from the info log.
 
         Raises:
-            OSError: as the system says.
+            OSError: The disk cannot be measured.
         """
         failures = self._failures()
         if failures == self._errors:
@@ -160,7 +174,7 @@ class Room:
         if rest := [each for each in failed if each is not first]:
             return rest[-1]
         if first is not None:
-            _log.warning("rewriting files lacked room, and is tried again later: %s", first[1])
+            _log.warning("compaction ran out of disk space; will retry", extra={"fields": {"error": str(first[1])}})
         self._rest = _REST
         return None
 
@@ -171,21 +185,29 @@ class Room:
         return self._all[-1].property_int_value("rocksdb.background-errors") or 0
 
     def look(self, unwritten: int, *, deleted: bool) -> Space | None:
-        """Measure, and decide whether files may be rewritten and whether there is room for the ballast.
+        """Measure free space, pause or resume compactions, and shrink or regrow the ballast.
 
-        What is ``deleted`` gives its room back only by rewriting. Where there is no room for that, the ballast gives
-        some: when nothing else is eating up the disk, and what memtables hold (``unwritten`` bytes) is so little that
-        the next open needs no more than the rest.
+        Only a compaction frees the space of deleted data. If there is too little space to run one, the ballast is
+        shrunk, under two conditions: nothing else is filling the disk, and the memtables are so small that the
+        remaining ballast suffices for the next open.
+
+        Args:
+            unwritten: The size of the memtables, in bytes.
+            deleted: Whether deleted data is waiting to be reclaimed.
+
+        Returns:
+            The disk space, or None if monitoring is disabled.
 
         Raises:
-            OSError, Exception: as the system and RocksDB say.
+            OSError: The disk cannot be measured or the ballast cannot be resized.
+            Exception: A RocksDB call failed.
         """
         if self._share is None:
             return None
         plan, ballast, _ = self._share
         free, size, few_files = self._share.measure(self._path)
         rewrites = self._largest_rewrites(plan) if free < _CALM * plan.reserve else [0] * len(self._families)
-        # What memtables hold is written out while that goes on.
+        # Leave space for the memtable flushes that happen during a compaction.
         needed = [
             rewrite + max((1 if allowed else 2) * plan.flush_bytes, unwritten)
             for rewrite, allowed in zip(rewrites, self._allowed, strict=True)
@@ -194,7 +216,9 @@ class Room:
         missing = needed[Family.DATA] - free
         if missing > 0 and deleted and unwritten <= _OPENING and self._steady >= _STEADY:
             if given := ballast.give(missing, keep=2 * _OPENING, enough=True):
-                _log.warning("the ballast gives %d MiB, so that deleted data can give its room back", given // MIB)
+                _log.warning(
+                    "shrank the ballast file to compact deleted data", extra={"fields": {"released_mib": given // MIB}}
+                )
             free = self._share.measure(self._path).free
         self._free = free
         self._rest = max(0, self._rest - 1)
@@ -203,12 +227,12 @@ class Room:
         if 0 < ballast.missing() <= free - wanted - wanted // 4:
             ballast.make()
             free = self._share.measure(self._path).free
-        wanted += ballast.missing()  # what the ballast gave is not for appends
+        wanted += ballast.missing()  # Appends must not use the space that the ballast released.
         self.low = free < wanted + wanted // 4
         return Space(free, size, wanted, unwritten, min(4 * plan.flush_bytes, plan.reserve // 2))
 
     def sizes(self) -> dict[str, int]:
-        """In bytes, and a count of memtables."""
+        """Return storage statistics: sizes in bytes and the number of immutable memtables."""
         found = {
             name: sum(family.property_int_value(source) or 0 for family in self._all)
             for name, source in _PROPERTIES.items()
@@ -216,16 +240,15 @@ class Room:
         return {"wal_bytes": wal_bytes(self._path), **found}
 
     def _allow(self, allowed: list[bool], free: int, rewrite: int) -> None:
-        """Set what may be rewritten; ``free`` and ``rewrite``, the most for streams, are for the log."""
+        """Enable or disable compactions per column family. ``free`` and ``rewrite`` are only logged."""
         if allowed[Family.DATA] != self.compacting or not (allowed[Family.DATA] or self._said):
             self._said = True
+            fields = {"free_mib": free // MIB, "max_compaction_mib": rewrite // MIB}
             if allowed[Family.DATA]:
-                _log.info("%d MiB are free: files are rewritten again, %d MiB at once at most", *_mib(free, rewrite))
+                _log.info("disk space available; resuming compactions", extra={"fields": fields})
             else:
                 _log.warning(
-                    "%d MiB are free, and rewriting files takes up to %d: deleted data gives no room back until there "
-                    "is more",
-                    *_mib(free, rewrite),
+                    "low disk space; pausing compactions, so deletions will not free space", extra={"fields": fields}
                 )
         for family, before, now in zip(self._families, self._allowed, allowed, strict=True):
             if before != now:
@@ -233,14 +256,10 @@ class Room:
         self._allowed = allowed
 
     def _largest_rewrites(self, plan: DiskPlan) -> list[int]:
-        """By family, how much RocksDB could rewrite at once, at most; rather more than less."""
+        """Return an upper bound on the size of a single compaction in each column family, in bytes."""
         table = table_bytes(plan.flush_bytes)
         return [largest_rewrite(level_sizes(family), table) for family in self._families]
 
 
 def _let_rewrite(family: Rdict, *, on: bool) -> None:
     change(family, "disable_auto_compactions", str(not on).lower())
-
-
-def _mib(*sizes: int) -> tuple[int, ...]:
-    return tuple(size // MIB for size in sizes)

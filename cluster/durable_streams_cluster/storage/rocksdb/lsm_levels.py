@@ -1,10 +1,12 @@
-"""RocksDB's levels of table files: how large they are, and how they keep their proportions under a flood of writes.
+"""Sizing of the LSM levels, and flush pacing that keeps them balanced under sustained heavy writes.
 
-Level 0 takes what memtables held. RocksDB rewrites all of it at once, together with all of the level below (the base),
-and does that before it empties the base. So under a flood the base grows, each rewriting takes longer, and more waits
-in level 0 meanwhile, until flushes wait as well, and with them every append: after 5 GiB at 25 MiB/s for 16 s, and for
-longer each time. Two things end that: level 0 waits while the base is too large, and flushes come less often the more
-files are in level 0.
+Flushes write SST files to level 0. RocksDB compacts all of level 0 together with the entire base level (the first
+non-empty level below it), and prefers that to compacting the base level. Under heavy writes the base level therefore
+grows, each compaction takes longer, and more files accumulate in level 0. Eventually flushes stall, and appends with
+them. Measured at 25 MiB/s, the first stall came after 5 GiB and lasted 16 s, and each later one was longer.
+
+Two measures prevent this. Level 0 compactions are deferred while the base level is too large, and flushes are spaced
+further apart as level 0 gains files.
 """
 
 from collections.abc import Sequence
@@ -16,59 +18,61 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.storage import io_errors
 
 FANOUT: Final = 11
-"""One file is rewritten with about ten of the level below."""
+"""Files in a typical compaction: one input file and about ten overlapping files of the next level."""
 REWRITTEN_WITH: Final = 4
-"""Files in level 0 with which RocksDB wants to rewrite it."""
+"""The number of level 0 files that normally triggers a compaction."""
 _WAITS_UNTIL: Final = 20
-"""The same while the base is too large. Fewer than ``_MANY``: many small files would else never be rewritten, and
-nothing flushed any more."""
+"""The trigger while the base level is too large.
+
+It must be below ``_MANY``. Otherwise, many small files would never be compacted, and flushes would stop permanently.
+"""
 REFUSES_WITH: Final = 40
-"""Files there with which it takes no more writes."""
+"""The number of level 0 files at which RocksDB stalls writes."""
 
 _MANY: Final = 36
-"""Files there with which a flush may have to wait for their rewriting."""
+"""The number of level 0 files at which a flush may block on a compaction."""
 _SOME: Final = 12
 _PAUSE_MS: Final = 100
-"""Between two flushes, for each file there beyond ``_SOME``."""
+"""The delay between flushes for each level 0 file beyond ``_SOME``."""
 _HEAVY, _LIGHT = 4, 2
-"""Flushes that the base holds when level 0 begins to wait, and when it need not any more; its own goal is two."""
+"""Base level sizes, in flushes, at which level 0 compactions are deferred and resumed. The target size is two."""
 
 
 def table_bytes(flush_bytes: int) -> int:
-    """The size of a table file below level 0."""
+    """Return the target size of an SST file below level 0, in bytes."""
     return max(flush_bytes // 4, MIB)
 
 
 def change(family: Rdict, option: str, value: str) -> None:
-    """Set one while the store is open. Raises what RocksDB says."""
+    """Set a column family option on an open store. RocksDB errors other than a full disk propagate."""
     try:
         family.set_options({option: value})
     except Exception as error:
-        if not io_errors.is_full(error):  # It is in force, but could not be put into RocksDB's file of options.
+        if not io_errors.is_full(error):  # On a full disk the option takes effect; only the OPTIONS file is stale.
             raise
 
 
 def level_sizes(family: Rdict) -> dict[int, int]:
-    """Bytes, to a MiB, of each level that has files."""
+    """Return the size in bytes of each non-empty level, with a resolution of 1 MiB."""
     return read_sizes(str(family.property_value("rocksdb.levelstats")))
 
 
 def read_sizes(levels: str) -> dict[int, int]:
-    """The same, out of RocksDB's list of levels (number, files, MiB)."""
+    """Parse ``rocksdb.levelstats`` (columns: level, files, MiB) into the size in bytes of each non-empty level."""
     rows = [tuple(map(int, row.split())) for row in levels.splitlines()[2:]]
     return {level: mib * MIB for level, files, mib in rows if files}
 
 
 def largest_rewrite(sizes: dict[int, int], table: int) -> int:
-    """Bytes that RocksDB could rewrite at once, at most; rather more than less. ``table``: those of a table file."""
+    """Return an upper bound on the bytes of one compaction, given the level sizes and the target SST file size."""
     below = [sizes[level] for level in sorted(sizes) if level]
-    # All of level 0 with the first level below it that has anything; or one file of a level with those of the next.
+    # A compaction covers either all of level 0 and the base level, or one file and its overlap in the next level.
     first = sizes[0] + sum(below[:1]) + MIB if 0 in sizes else 0
     return max(first, min(FANOUT * table, sum(below)) if len(below) > 1 else 0)
 
 
 def wanted_trigger(sizes: dict[int, int], flush_bytes: int, now: int) -> int:
-    """With how many files level 0 is to be rewritten, when that was ``now`` until now."""
+    """Return the level 0 compaction trigger to use. Between the two thresholds, keep the current one."""
     base = next((sizes[level] for level in sorted(sizes) if level), 0)
     if base > _HEAVY * flush_bytes:
         return _WAITS_UNTIL
@@ -76,27 +80,28 @@ def wanted_trigger(sizes: dict[int, int], flush_bytes: int, now: int) -> int:
 
 
 class Levels:
-    """Those of a store that is open."""
+    """The level 0 compaction and flush throttle of an open store."""
 
     def __init__(self, families: tuple[Rdict, ...], data: Rdict, flush_bytes: int) -> None:
-        """``data`` is the one of ``families`` that keeps what it gets."""
+        """Initialize the throttle. ``data`` is the member of ``families`` that holds long-lived data."""
         self._families = families
         self._data = data
         self._flush_bytes = flush_bytes
         self._trigger = REWRITTEN_WITH
 
     def balance(self) -> None:
-        """Let the base be emptied before level 0 comes to it, or no more."""
+        """Defer or resume level 0 compactions, depending on the size of the base level."""
         wanted = wanted_trigger(level_sizes(self._data), self._flush_bytes, self._trigger)
         if wanted != self._trigger:
             change(self._data, "level0_file_num_compaction_trigger", str(wanted))
             self._trigger = wanted
 
     def pause_ms(self, rewritten: Sequence[bool]) -> int | None:
-        """How long after a flush the next one may begin; None: it would wait for RocksDB, and all syncing with it.
+        """Return the minimum interval between flushes, or None if a flush would block and delay every sync.
 
-        ``rewritten`` tells of which families files may be rewritten. RocksDB waits for no others, and neither must we:
-        their files would not become fewer.
+        Args:
+            rewritten: Whether compactions are enabled in each column family. The others are ignored, as RocksDB ignores
+                them, because their level 0 cannot shrink.
         """
         found = [
             family.property_int_value("rocksdb.num-files-at-level0") or 0

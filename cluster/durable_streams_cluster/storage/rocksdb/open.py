@@ -1,4 +1,4 @@
-"""How RocksDB is set up, and how it is opened after a crash without believing more than is there."""
+"""RocksDB options, and crash recovery that verifies that no synced batch was lost."""
 
 import contextlib
 import logging
@@ -43,13 +43,16 @@ from durable_streams_cluster.storage.rocksdb.wal_recovery import (
 )
 
 TURNS: Final = "default"
-"""The column family of the turn numbers: the one RocksDB always has, and whose name a record need not carry."""
+"""The column family of the batch sequence keys. The default one always exists, and WAL records omit its ID."""
 
 FAMILIES: Final = {Family.LOG: "log", Family.DATA: "data"}
 
 WRITE_BUFFER: Final = 1024 * MIB
-"""Bytes of one memtable at which RocksDB would switch memtable and WAL by itself. ``RocksKv`` refuses writes long
-before, so it never does; and not larger, for a build with fallocate reserves 1.1 times as much for each WAL file."""
+"""The memtable size in bytes at which RocksDB would switch the memtable and WAL on its own.
+
+``RocksKv`` stalls writes long before that. The value is no larger because a RocksDB build with fallocate preallocates
+1.1 times this size for each WAL file.
+"""
 
 _NEVER: Final = 1 << 50
 
@@ -58,16 +61,16 @@ _log: Final = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """What decides the options. Sizes in bytes; all families share the block cache."""
+    """The parameters from which the RocksDB options are derived. All column families share one block cache."""
 
     cache_bytes: int
     flush_bytes: int
-    """Sizes of table files and levels follow from it, so that a ``DiskPlan``'s reserve holds the largest rewrite."""
+    """The flush threshold. SST file and level sizes scale with it, so compactions fit in the ``DiskPlan`` reserve."""
     compacting: bool = True
-    """False: begin without rewriting files, for lack of room; ``disk_guard`` turns it on."""
+    """False if disk space is too low to start with compactions. ``disk_guard`` enables them later."""
 
     def open(self, path: Path, mode: DBRecoveryMode, *, read_only: bool = False, wal_dir: Path | None = None) -> Rdict:
-        """Open RocksDB at ``path``; whatever it says against it is an ``Exception``."""
+        """Open RocksDB at ``path``. RocksDB errors are raised as a bare ``Exception``."""
         cache = Cache(self.cache_bytes)
         options = _database_options(mode)
         if wal_dir is not None:
@@ -75,28 +78,35 @@ class Setup:
         families = {FAMILIES[Family.LOG]: _log_options(cache), FAMILIES[Family.DATA]: _data_options(cache)}
         families[TURNS] = _log_options(cache)
         for family in families.values():
-            # At most four files of level 0 and level 1, or one file and the ten below it, are rewritten at once.
+            # A compaction covers at most four level 0 files and level 1, or one file and ten of the next level.
             family.set_max_bytes_for_level_base(max(2 * self.flush_bytes, 4 * MIB))
             family.set_target_file_size_base(table_bytes(self.flush_bytes))
-            family.set_max_compaction_bytes(FANOUT * table_bytes(self.flush_bytes))  # ``reclaim`` would take 25
+            # The default would let ``reclaim`` compact 25 files at once.
+            family.set_max_compaction_bytes(FANOUT * table_bytes(self.flush_bytes))
             family.set_disable_auto_compactions(not self.compacting)
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         return Rdict(str(path), options, families, access)
 
 
 def open_checked(path: Path, setup: Setup, durable_turn: int) -> tuple[Rdict, int]:
-    """Open the database at ``path``, made when ``durable_turn`` is 0 and nothing is there.
+    """Open the database for writing and verify it. Create it if it has never been used.
 
-    It is read through before it is opened for writing, because that drops the WAL: a refusal leaves all as it was.
+    The database is first verified in read-only mode, because opening it for writing discards the WAL. A rejected
+    database therefore stays unchanged.
+
+    Args:
+        path: The RocksDB directory.
+        setup: The RocksDB parameters.
+        durable_turn: The sequence number of the last batch known to be synced, or 0.
 
     Returns:
-        The database, and the newest turn in it; both are durable.
+        The database and the sequence number of its last batch, which is durable.
 
     Raises:
-        CorruptData: it does not hold every turn up to ``durable_turn``, or RocksDB finds it damaged.
+        CorruptData: A batch up to ``durable_turn`` is missing, or RocksDB reports corruption.
     """
     if not _is_used(path, durable_turn):
-        # Nothing is there, or what a start left that did not come to its first keys: it need not even be sound.
+        # Remove anything, valid or not, that an earlier start left before it wrote the initial keys.
         shutil.rmtree(path, ignore_errors=True)
         return _create(path, setup), 0
     mode, turn = _judge(path, setup, durable_turn)
@@ -105,23 +115,23 @@ def open_checked(path: Path, setup: Setup, durable_turn: int) -> tuple[Rdict, in
     except Exception as error:
         raise _refusal(path, error) from error
     found = _newest_turn(database, path)
-    if found is None:  # a power cut came between making the database and its first keys
+    if found is None:  # Power was lost after the database was created and before its initial keys were written.
         _write_first_turns(database)
     _check_families(database, path, turn)
-    assert (found or 0) == turn, f"{path}: turn {found} when opened for writing, {turn} when opened for reading"
+    assert (found or 0) == turn, f"{path}: last batch is {found} in read-write mode but {turn} in read-only mode"
     return database, turn
 
 
 def open_to_read(path: Path, setup: Setup, durable_turn: int) -> Rdict:
-    """Open the database at ``path`` for reading, with what ``open_checked`` would find there.
+    """Open the database read-only, with the same content that ``open_checked`` would recover.
 
-    Only what is cut before any start, bytes that were never synced, is cut here as well.
+    The only possible modification is the truncation of unsynced bytes, which a normal start would also perform.
 
     Raises:
-        CorruptData: as of ``open_checked``; or nothing was ever stored.
+        CorruptData: A synced batch is missing, RocksDB reports corruption, or the database was never used.
     """
     if not _is_used(path, durable_turn):
-        raise CorruptData(f"{path} was never used: it holds nothing")
+        raise CorruptData(f"{path} is empty: the database was never used")
     mode, _ = _judge(path, setup, durable_turn)
     try:
         return setup.open(path, mode, read_only=True)
@@ -130,17 +140,17 @@ def open_to_read(path: Path, setup: Setup, durable_turn: int) -> Rdict:
 
 
 def _is_used(path: Path, durable_turn: int) -> bool:
-    """Whether anything was ever stored; raises CorruptData if so, and it is gone."""
+    """Return whether the database was ever written to. Raise ``CorruptData`` if it was and is now missing."""
     made, holds_data = (path / "CURRENT").exists(), _holds_data(path)
     if not made and durable_turn:
-        raise CorruptData(f"{path} holds no database although turn {durable_turn} was synced there. {NEXT_STEP}")
+        raise CorruptData(f"{path} contains no database although batch {durable_turn} was synced. {NEXT_STEP}")
     if not made and holds_data:
-        raise CorruptData(f"{path / 'CURRENT'} is missing beside data. {NEXT_STEP}")
+        raise CorruptData(f"{path / 'CURRENT'} is missing although data files exist. {NEXT_STEP}")
     return bool(durable_turn) or holds_data
 
 
 def _judge(path: Path, setup: Setup, durable_turn: int) -> tuple[DBRecoveryMode, int]:
-    """See ``_inspect``; the end of the MANIFEST is cut, if that is what it takes."""
+    """Run ``_inspect``. If it fails, try to truncate a corrupt MANIFEST tail and run it again."""
     try:
         return _inspect(path, setup, durable_turn)
     except StorageError:
@@ -150,34 +160,35 @@ def _judge(path: Path, setup: Setup, durable_turn: int) -> tuple[DBRecoveryMode,
 
 
 def _holds_data(path: Path) -> bool:
-    """Whether anything was ever stored: the first turns are in a table file before a database is used."""
+    """Return whether any data files exist. The initial keys are flushed to an SST file before first use."""
     return any(path.glob("*.sst")) or bool(full_wals(path))
 
 
 def _cut_pitfall(path: Path, setup: Setup, durable_turn: int) -> None:
-    """Cut a WAL where RocksDB would go astray, when only unsynced bytes are lost; see ``find_pitfall``."""
+    """Truncate a WAL at a record that RocksDB would mishandle (``find_pitfall``), unless synced data would be lost."""
     manifest = read_current(path)
     if (at := find_pitfall(manifest)) is not None:
-        raise CorruptData(f"{manifest} is damaged at byte {at}. {NEXT_STEP}")
+        raise CorruptData(f"{manifest} is corrupt at byte {at}. {NEXT_STEP}")
     logs = wals(path)
     for place, wal in enumerate(logs):
         at = find_pitfall(wal)
         if at is None:
             continue
         if any(later.stat().st_size for later in logs[place + 1 :]):
-            # All of it was synced before the later one was begun.
-            raise CorruptData(f"{wal} is damaged at byte {at}, and it is not the newest. {NEXT_STEP}")
+            # A WAL is synced completely before the next one is created.
+            raise CorruptData(f"{wal} is corrupt at byte {at} and is not the newest WAL. {NEXT_STEP}")
         turn = _turn_when_cut(path, setup, wal, at)
         if turn < durable_turn:
             raise CorruptData(
-                f"{wal} is damaged at byte {at}: turn {durable_turn} was synced, but only {turn} is there. {NEXT_STEP}"
+                f"{wal} is corrupt at byte {at}: batch {durable_turn} was synced, but the store ends at batch {turn}. "
+                f"{NEXT_STEP}"
             )
-        _warn(f"{wal} is damaged at byte {at}", durable_turn, turn)
+        _warn(f"{wal} is corrupt at byte {at}", durable_turn, turn)
         _truncate(wal, at)
 
 
 def _turn_when_cut(path: Path, setup: Setup, damaged: Path, at: int) -> int:
-    """The newest turn that would be there with ``damaged`` cut at byte ``at``, found without cutting it."""
+    """Return the last batch that would survive truncating ``damaged`` at byte ``at``, without modifying it."""
     with _aside(path, wals(path), {damaged: at}) as aside:
         try:
             database = setup.open(path, DBRecoveryMode.point_in_time(), read_only=True, wal_dir=aside)
@@ -193,7 +204,10 @@ def _turn_when_cut(path: Path, setup: Setup, damaged: Path, at: int) -> int:
 
 @contextlib.contextmanager
 def _aside(path: Path, files: Iterable[Path], cut: Mapping[Path, int]) -> Iterator[Path]:
-    """A folder with links to ``files`` beside the database, for looking only; some are copied up to a byte instead."""
+    """Yield a scratch directory with hard links to ``files``, for a read-only trial open.
+
+    Files in ``cut`` are instead copied up to the given length.
+    """
     aside = path.with_name("inspect")
     shutil.rmtree(aside, ignore_errors=True)
     aside.mkdir()
@@ -210,15 +224,16 @@ def _aside(path: Path, files: Iterable[Path], cut: Mapping[Path, int]) -> Iterat
 
 
 def _cut_manifest(path: Path, setup: Setup, durable_turn: int) -> bool:
-    """Cut the MANIFEST at its first damage, when the version before that still leads to everything that was synced.
+    """Truncate the MANIFEST at its first corrupt record, provided that every synced batch is still recovered.
 
-    RocksDB takes a torn end for what it is, but refuses other traces of a power cut in bytes that were never synced.
-    What the cut takes away is at worst the end of a flush or of a compaction, and until that is synced the files that
-    it replaces are there. If they are not, the database does not open without it, or it lacks turns: the turn numbers
-    are flushed behind all else that the same turns wrote, for flushes are begun in that order and run one at a time.
+    RocksDB tolerates a torn last record, but rejects other effects of a power loss on unsynced bytes. At worst, the
+    truncation discards the record of a flush or compaction, whose input files are kept until that record is synced. If
+    those files are gone, the truncated database either fails to open or lacks batches. This is detectable because the
+    sequence keys are flushed after the other data of the same batches: flushes start in that order and run one at a
+    time.
 
     Returns:
-        Whether it was cut.
+        Whether the MANIFEST was truncated.
     """
     manifest = read_current(path)
     at = min((at for at in (find_damage(manifest), find_pitfall(manifest)) if at is not None), default=None)
@@ -234,11 +249,11 @@ def _cut_manifest(path: Path, setup: Setup, durable_turn: int) -> bool:
                 _check_families(database, path, turn)
             finally:
                 database.close()
-        except Exception:  # what is said of the whole file says more
+        except Exception:  # The caller's error, from the untruncated file, is more informative.
             return False
     if turn < durable_turn:
         return False
-    _warn(f"{manifest} is damaged at byte {at}", durable_turn, turn)
+    _warn(f"{manifest} is corrupt at byte {at}", durable_turn, turn)
     _truncate(manifest, at)
     return True
 
@@ -251,24 +266,21 @@ def _truncate(path: Path, size: int) -> None:
 
 def _warn(damage: str, durable_turn: int, turn: int) -> None:
     _log.warning(
-        "%s, but only after the last turn on record as synced (%d): what a power cut does to bytes not yet synced. "
-        "Everything after turn %d is dropped.",
-        damage,
-        durable_turn,
-        turn,
+        "discarding a corrupt unsynced tail, which is expected after a power loss",
+        extra={"fields": {"detail": damage, "synced_batch": durable_turn, "recovered_batch": turn}},
     )
 
 
 def _inspect(path: Path, setup: Setup, durable_turn: int) -> tuple[DBRecoveryMode, int]:
-    """The recovery mode in which nothing that was synced is lost, and the newest turn that it recovers."""
+    """Return a WAL recovery mode that loses no synced batch, and the last batch that this mode recovers."""
     _cut_pitfall(path, setup, durable_turn)
     mode = DBRecoveryMode.tolerate_corrupted_tail_records()
     damage = None
     try:
         database = setup.open(path, mode, read_only=True)
     except Exception as refused:
-        # Either bytes that were synced went bad, or a power cut left a hole in bytes that were not; the last turn
-        # before the damage tells which.
+        # Either synced bytes are corrupt, or a power loss left a hole in unsynced bytes. The last batch before the
+        # corruption distinguishes the two cases.
         damage = describe(path, refused)
         mode = DBRecoveryMode.point_in_time()
         try:
@@ -283,10 +295,9 @@ def _inspect(path: Path, setup: Setup, durable_turn: int) -> tuple[DBRecoveryMod
     if turn < durable_turn:
         left = ", ".join(wal.name for wal in wals(path)) or "none"
         reason = damage or (
-            f"in {path}, a write-ahead log file (*.log; there: {left}) is missing or was cut, or "
-            f"{read_current(path).name} is not the newest"
+            f"in {path}, a WAL file is missing or truncated (found: {left}), or {read_current(path).name} is stale"
         )
-        raise CorruptData(f"{reason}: turn {durable_turn} was synced, but only {turn} is there. {NEXT_STEP}")
+        raise CorruptData(f"{reason}: batch {durable_turn} was synced, but the store ends at batch {turn}. {NEXT_STEP}")
     if damage is not None:
         _warn(damage, durable_turn, turn)
     return mode, turn
@@ -296,13 +307,13 @@ def _create(path: Path, setup: Setup) -> Rdict:
     try:
         database = setup.open(path, DBRecoveryMode.tolerate_corrupted_tail_records())
     except Exception as error:
-        raise StorageError(f"{path} cannot be made: {error}") from error
+        raise StorageError(f"cannot create {path}: {error}") from error
     _write_first_turns(database)
     return database
 
 
 def _write_first_turns(database: Rdict) -> None:
-    # Into a table file, not only the WAL: if the whole first WAL were lost, nothing else would tell.
+    # Flush the keys to an SST file. If they were only in the WAL, losing the entire first WAL would go undetected.
     rows = WriteBatch(True)
     for turn in FIRST_TURNS:
         rows.put(turn_key(turn), b"")
@@ -315,7 +326,7 @@ def _write_first_turns(database: Rdict) -> None:
 
 
 def _newest_turn(database: Rdict, path: Path) -> int | None:
-    """The newest turn, or None in a database where nothing was ever written."""
+    """Return the sequence number of the last batch, or None if the database has never been written to."""
     keys = []
     try:
         cursor = database.iter(ReadOptions())
@@ -345,12 +356,12 @@ def _refusal(path: Path, error: Exception) -> StorageError:
     if "orruption" in text or "No such file" in text:
         return CorruptData(f"{describe(path, error)}. {NEXT_STEP}")
     if io_errors.is_full(error):
-        return StorageError(f"{path} cannot be opened: {text}. {io_errors.NO_ROOM}")
-    return StorageError(f"{path} cannot be opened: {text}. {io_errors.UNREADABLE}")
+        return StorageError(f"cannot open {path}: {text}. {io_errors.NO_ROOM}")
+    return StorageError(f"cannot open {path}: {text}. {io_errors.UNREADABLE}")
 
 
 def write_options() -> WriteOptions:
-    """Unsynced, and refused rather than delayed: a delayed write holds the interpreter lock of the whole process."""
+    """Return options for unsynced writes that fail on a write stall, because a delayed write would hold the GIL."""
     options = WriteOptions()
     options.sync = False
     options.no_slowdown = True
@@ -363,12 +374,13 @@ def _database_options(mode: DBRecoveryMode) -> Options:
     options.create_missing_column_families(True)
     options.set_wal_recovery_mode(mode)
     options.set_paranoid_checks(True)
-    # A WAL switch by RocksDB itself leaves the old file unsynced. What could cause one: a full memtable, this bound
-    # on the size of all WALs, the two bounds over all memtables (off unless set), a flush. See RocksKv.flush.
+    # If RocksDB switches the WAL on its own, it leaves the old file unsynced. The possible triggers are a full
+    # memtable, this limit on the total WAL size, the two limits on the total memtable size (off by default) and a
+    # flush. See RocksKv.flush.
     options.set_max_total_wal_size(_NEVER)
     options.set_max_background_jobs(2)
-    options.set_bytes_per_sync(MIB)  # spreads the write-back of table files; the WAL is synced by us
-    options.set_avoid_unnecessary_blocking_io(True)  # old files are removed in the background, not in a reader
+    options.set_bytes_per_sync(MIB)  # Smooths the write-back of SST files. RocksKv syncs the WAL itself.
+    options.set_avoid_unnecessary_blocking_io(True)  # Delete obsolete files in the background, not in a reader.
     options.set_max_open_files(STORE_OPEN_FILES)
     options.set_max_file_opening_threads(2)
     options.set_max_log_file_size(4 * MIB)
@@ -380,12 +392,12 @@ def _database_options(mode: DBRecoveryMode) -> Options:
 
 
 def _log_options(cache: Cache | None) -> Options:
-    """Raft's log, and the turn numbers: written, rarely read, deleted soon; not worth compressing."""
+    """Return options for the Raft log and sequence keys, which are rarely read, short-lived and uncompressed."""
     options = Options(raw_mode=True)
     options.set_write_buffer_size(WRITE_BUFFER)
-    # One that is written to and two that are written out (``MemoryShares``); a flush waits for the older of them.
+    # One active memtable and two being flushed (``MemoryShares``). A further flush waits for the older of the two.
     options.set_max_write_buffer_number(3)
-    # A flush waits rather than bring level 0 to the slowdown mark, and all syncing waits behind it.
+    # A flush blocks if it would bring level 0 to the slowdown trigger, and every sync then waits for that flush.
     options.set_level_zero_file_num_compaction_trigger(REWRITTEN_WITH)
     options.set_level_zero_slowdown_writes_trigger(REFUSES_WITH)
     options.set_level_zero_stop_writes_trigger(60)
@@ -395,10 +407,11 @@ def _log_options(cache: Cache | None) -> Options:
         table.set_block_cache(cache)
         table.set_block_size(16 * 1024)
         table.set_bloom_filter(10, False)
-        # Indexes and filters count against the cache, else they grow with the data beside the budget.
+        # Charge indexes and filters to the cache. Otherwise, they grow with the data outside the memory budget.
         table.set_cache_index_and_filter_blocks(True)
-        # In pieces: those of a table of small streams take half a MiB. That does not fit into one of the 64 shards of
-        # a small cache, and would be read anew for each key (measured with 250,000 streams: 300 µs; in pieces 3 µs).
+        # Partition indexes and filters. For an SST file of small streams they take half a MiB, which does not fit in
+        # one of the 64 shards of a small cache and would be reread for every key. Measured with 250,000 streams, a
+        # lookup takes 300 µs unpartitioned and 3 µs partitioned.
         table.set_index_type(BlockBasedIndexType.two_level_index_search())
         table.set_partition_filters(True)
         table.set_pin_top_level_index_and_filter(True)
@@ -408,16 +421,16 @@ def _log_options(cache: Cache | None) -> Options:
 
 
 def _data_options(cache: Cache) -> Options:
-    """Streams: kept, read in order.
+    """Return options for stream data, which is long-lived and read sequentially.
 
-    No blob files: with values of 16 KiB they saved 20 % of the bytes written (1.57 GB stored: 4.1 GB against 5.1), but
-    a whole scan took twice as long, and of deleted streams not a byte was freed, for tables without values are too
-    small for RocksDB to ever compact them, and so to collect the blobs they refer to.
+    Blob files are not used. With 16 KiB values they reduced the bytes written by 20 % (4.1 GB instead of 5.1 GB to
+    store 1.57 GB), but a full scan took twice as long and deleted streams freed no space. SST files without values are
+    too small for RocksDB to ever compact, so it never garbage-collects the blobs that they reference.
     """
     options = _log_options(cache)
-    # Small streams are deleted key by key: a file with many such deletions in a row is rewritten soon. See ``reclaim``
-    # for the large ones. No ratio: half of a memtable that is written out early may be deletions, three of six keys,
-    # and then the files below it are rewritten each time (measured: 100 MB for 20 kB deleted).
+    # Small streams are deleted key by key, so compact files with long runs of tombstones early. ``reclaim`` handles
+    # large streams. The deletion ratio trigger is off: half of a memtable that is flushed early can be tombstones
+    # (three of six keys), which would compact the files below it every time (measured: 100 MB for 20 kB deleted).
     options.add_compact_on_deletion_collector_factory(1024, 512, 0)
     options.set_compression_type(DBCompressionType.lz4())
     options.set_bottommost_compression_type(DBCompressionType.zstd())

@@ -1,8 +1,8 @@
-"""The store of a node that does not run, looked at: everything can be read, and nothing that was synced is changed.
+"""Offline, read-only access to the store of a stopped node. Synced data is never modified.
 
-The directory has to be writable nevertheless. The file ``lock`` is held, ``rocksdict-config.json`` is written as it
-was, what may be damaged is tried in a folder ``inspect`` that goes again, and bytes that were never synced are cut
-where a start would cut them.
+The directory must still be writable. Opening it takes the lock, rewrites ``rocksdict-config.json`` with the same
+content, may probe corrupt files in a temporary ``inspect`` directory, and truncates unsynced bytes as a normal start
+would.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ _SETUP: Final = Setup(cache_bytes=32 * MIB, flush_bytes=4 * MIB)
 
 
 class RocksLook(RocksReader):
-    """A ``KvView`` of a data directory, which it holds until ``close``."""
+    """A ``KvView`` of a data directory, which stays locked until ``close`` is called."""
 
     def __init__(self, directory: DataDir, database: Rdict) -> None:
         families = tuple(database.get_column_family(FAMILIES[family]) for family in Family)
@@ -34,12 +34,12 @@ class RocksLook(RocksReader):
 
     @classmethod
     def open(cls, path: Path) -> Self:
-        """Hold the directory ``path``, and open what is in it.
+        """Lock the data directory ``path`` and open its store.
 
         Raises:
-            DataDirLocked: another process holds it.
-            CorruptData: something that was synced is missing or damaged, or nothing was ever stored.
-            StorageError: it cannot be used.
+            DataDirLocked: Another process holds the lock.
+            CorruptData: Synced data is missing or corrupt, or the store was never used.
+            StorageError: The directory cannot be accessed.
         """
         directory = DataDir.open(path)
         try:
@@ -50,15 +50,15 @@ class RocksLook(RocksReader):
                 durable.close()
         except OSError as error:
             directory.close()
-            raise StorageError(f"the data directory {path} cannot be used: {error}. {io_errors.UNREADABLE}") from error
+            raise StorageError(f"cannot use the data directory {path}: {error}. {io_errors.UNREADABLE}") from error
         except BaseException:
             directory.close()
             raise
 
     def close(self) -> None:
-        """Let go of the directory; a second call does nothing."""
+        """Close the store and unlock the directory. This method is idempotent."""
         self._fault = self._fault or "the store is closed"
         for family in (*self._families, self._database):
-            with contextlib.suppress(Exception):  # which are about writing
+            with contextlib.suppress(Exception):  # Closing attempts a flush, which fails in read-only mode.
                 family.close()
         self._directory.close()

@@ -1,4 +1,4 @@
-"""Reading from RocksDB, and the latch that ends all reading and writing after a failure."""
+"""Reads from RocksDB, and the latch that rejects all reads and writes after a failure."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,20 +13,25 @@ from durable_streams_cluster.storage.rocksdb.corruption import find_file
 
 
 class RocksReader:
-    """The reading half of ``RocksKv``. After any failure every call raises ``StorageError``."""
+    """The read side of ``RocksKv``. After any failure, every call raises ``StorageError``."""
 
     def __init__(self, path: Path, families: tuple[Rdict, ...]) -> None:
-        """``path`` is the data directory, for messages; ``families`` are in the order of ``Family``."""
+        """Initialize the reader.
+
+        Args:
+            path: The data directory, for error messages.
+            families: The column families, in the order of ``Family``.
+        """
         self._path = path
         self._families = families
         self._fault: str | None = None
 
     def get(self, family: Family, key: bytes) -> bytes | None:
-        """The value of ``key``, or None; a read from disk holds up the whole process.
+        """Return the value of ``key``, or None. A read from disk holds the GIL and blocks the entire process.
 
         Raises:
-            CorruptData: the block that holds it is damaged.
-            StorageError: the store failed or is closed.
+            CorruptData: The block that holds the key is corrupt.
+            StorageError: The store has failed or is closed.
         """
         if self._fault is not None:
             self._refuse()
@@ -37,20 +42,20 @@ class RocksReader:
         return value
 
     def first_key(self, family: Family, start: bytes, end: bytes) -> bytes | None:
-        """The first key with ``start <= key < end``; holds up the process as ``get`` does, but copies no value.
+        """Return the first key with ``start <= key < end``, or None. Blocks like ``get`` but does not copy the value.
 
-        Measured with values of 16 MiB: 2 µs against 18 ms in a memtable, 1.7 ms against 2.6 in a table file, whose
-        block is read either way. With values of 100 bytes it is 1 µs slower than ``get``.
+        With 16 MiB values, this takes 2 µs instead of 18 ms in a memtable, and 1.7 ms instead of 2.6 ms in an SST file,
+        where the block must be read either way. With 100-byte values, it is 1 µs slower than ``get``.
 
         Raises:
-            CorruptData: the block that holds it, or would, is damaged.
-            StorageError: the store failed or is closed.
+            CorruptData: The block that covers the range is corrupt.
+            StorageError: The store has failed or is closed.
         """
         if self._fault is not None:
             self._refuse()
         if start >= end:
             return None
-        try:  # This frame keeps ``end``.
+        try:  # This frame keeps ``end`` alive.
             cursor = self._families[family].iter(_read_options(end))
             cursor.seek(start)
         except Exception as error:
@@ -62,20 +67,20 @@ class RocksReader:
         return None
 
     def scan(self, family: Family, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Pairs with ``start <= key < end`` in key order (or backwards), as of the moment of the call.
+        """Iterate over the pairs with ``start <= key < end`` in key order, or in reverse order.
 
-        The iterator keeps that view alive, and with it memtables and files: drop it when done. Its ``next`` may raise
-        what ``get`` raises.
+        The iterator reads a snapshot taken at the time of the call. It pins memtables and SST files, so release it when
+        done. Advancing it can raise the same errors as ``get``.
 
         Raises:
-            StorageError: the store failed or is closed.
+            StorageError: The store has failed or is closed.
         """
         if self._fault is not None:
             self._refuse()
         if start >= end:
             return iter(())
         try:
-            # Made here, not in the generator, whose body starts only at the first ``next``: the view is as of now.
+            # Create the cursor here to take the snapshot now. A generator would not run until the first ``next``.
             cursor = self._families[family].iter(_read_options(end))
             if reverse:
                 cursor.seek_to_last()
@@ -85,10 +90,11 @@ class RocksReader:
             raise self._fail("scan", error) from error
         return self._backward(cursor, start, end) if reverse else self._forward(cursor, end)
 
-    # RocksDB gets the address of the bytes of ``end``, and rocksdict does not keep them: a cursor that outlives them
-    # compares with whatever comes to be there (measured: 50 wrong scans of 50). The frames of ``first_key`` and of
-    # the generators keep them.
-    # Cursors are walked by hand: RdictItems costs half as much, and takes a damaged block for the end of the range.
+    # RocksDB keeps a pointer to the bytes of ``end``, but rocksdict holds no reference to them. A cursor that outlives
+    # them compares keys with freed memory (measured: 50 of 50 scans were wrong). The frames of ``first_key`` and of the
+    # generators below keep ``end`` alive.
+    #
+    # Cursors are advanced manually. RdictItems is twice as fast but mistakes a corrupt block for the end of the range.
 
     def _forward(self, cursor: RdictIter, _end: bytes) -> Iterator[tuple[bytes, bytes]]:
         while cursor.valid():
@@ -112,11 +118,11 @@ class RocksReader:
             raise self._fail(call, error) from error
 
     def _fail(self, call: str, error: BaseException) -> StorageError:
-        """Latch a failure, and give back what to raise."""
+        """Latch a failure and return the exception to raise."""
         file = None if io_errors.names_file(error) else find_file(self._path / "db", call, error)
         fault = io_errors.while_running(call, self._path, error, file)
         if self._fault is None:
-            # Not the exception: its traceback would keep cursors alive, and they the database.
+            # Keep only the text. The exception's traceback would keep cursors, and so the database, alive.
             self._fault = f"the store is unusable: {fault}"
         return fault
 
@@ -125,9 +131,9 @@ class RocksReader:
 
 
 def _read_options(end: bytes) -> ReadOptions:
-    """For a cursor that stops before ``end``, which the caller keeps as long as the cursor."""
+    """Return options for a cursor that stops before ``end``. The caller must keep ``end`` alive while in use."""
     options = ReadOptions()
-    # No lower bound: set_iterate_lower_bound sets the upper one (0.3.29).
+    # Do not set a lower bound: in rocksdict 0.3.29, set_iterate_lower_bound sets the upper bound instead.
     options.set_iterate_upper_bound(end)
     options.set_background_purge_on_iterator_cleanup(True)
     return options

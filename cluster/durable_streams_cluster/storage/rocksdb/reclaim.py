@@ -1,9 +1,10 @@
-"""Which deleted ranges RocksDB should be made to forget now: a deletion only hides data until files are rewritten.
+"""The policy that selects deleted key ranges for manual compaction, to reclaim their disk space.
 
-Left alone, RocksDB rewrites a file when later writes push its level over a bound: a stream of a gigabyte that was
-deleted may stay on disk for days. Rewriting at once would cost more than it frees where little in a file is dead. So
-ranges wait until a fifth of the files around them is dead (``choose``). What waits is on record in the store itself,
-in the batch of the deletion, and so survives a restart.
+A deletion only hides data until its SST files are compacted. RocksDB compacts a level only when later writes push it
+over its size limit, so a deleted 1 GB stream could stay on disk for days. Compacting immediately would cost more than
+it frees if most of a file is still live. Ranges therefore wait until a fifth of their overlapping files is dead
+(``choose``). Each pending range is persisted as a marker key in the same batch as its deletion, so it survives a
+restart.
 """
 
 import threading
@@ -18,33 +19,39 @@ from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.limits import MIB
 
 WORTH_BYTES: Final = 64 * MIB
-"""A memtable that holds the deletion of so much is written out for that alone; any is after ``PATIENCE_MS``."""
+"""Flush immediately if the memtable holds deletions of this many bytes, and otherwise after ``PATIENCE_MS``."""
 PATIENCE_MS: Final = 20_000
 URGENT_BYTES: Final = MIB
 URGENT_MS: Final = 1_000
-"""On a disk that is almost full, one with so much is after so long, any after ``AGAIN_MS``. Not sooner: it may be
-almost full for hours while somebody goes on deleting a little, and each time files are rewritten."""
+"""On a nearly full disk, the delay before flushing deletions of at least ``URGENT_BYTES``.
+
+Smaller deletions are flushed after ``AGAIN_MS``. Shorter delays would be wasteful: the disk can stay nearly full for
+hours while a client keeps deleting small amounts, and each flush leads to a compaction.
+"""
 SPARE_BYTES: Final = 64 * MIB
-"""There, files of which less than ``DEAD_SHARE`` is dead are rewritten, too: so much of them each ``LATER_MS``, and as
-much again of the levels above. Measured with all of it each second, and a stream of 20 kB deleted a second: 50 MB/s."""
+"""On a nearly full disk, the budget per ``LATER_MS`` for compacting files with less than ``DEAD_SHARE`` dead data.
+
+The levels above add about the same amount. Without a budget, deleting one 20 kB stream per second caused 50 MB/s of
+compaction.
+"""
 AGAIN_MS: Final = 5_000
 LATER_MS: Final = 30_000
-"""Until the next look after one that found nothing: what was not worth it is so seldom a moment later."""
+"""The delay after a check that selected nothing, because the result rarely changes soon."""
 DEAD_SHARE: Final = 0.2
-"""Rewrite files of which this share is dead. So dead data takes at most a quarter of what lives, on the average."""
+"""The fraction of dead data at which a file is compacted. On average, dead data stays below 25 % of live data."""
 
 MOST: Final = 20_000
-"""Of more ranges that wait, each stands for its neighbour, too: they share a file, and memory has an end."""
+"""Maximum pending ranges, to bound memory. Above it, neighbouring ranges, which share a file, are coalesced."""
 CORRECTED: Final = 500
-"""Ranges that one write corrects on record, at most: it holds up the loop."""
+"""Maximum marker updates per write, because a write blocks the event loop."""
 
 MARK: Final = b"\1"
-"""What the keys on record begin with; the turn numbers beside them begin with 0."""
+"""The prefix of marker keys. The batch sequence keys in the same column family start with a zero byte."""
 _VALUE: Final = Struct(">Q")
 
 
 class Range(NamedTuple):
-    """Keys that are deleted, from ``start`` to just before ``end``, and about how many bytes that was."""
+    """A deleted key range ``[start, end)`` and the estimated size of its data in bytes."""
 
     start: bytes
     end: bytes
@@ -52,14 +59,14 @@ class Range(NamedTuple):
 
 
 class Correction(NamedTuple):
-    """What is on record of a range is to go, or to be this."""
+    """A pending change to the marker of a range: overwrite it if ``stays`` is true, and otherwise delete it."""
 
     dead: Range
     stays: bool
 
 
 class File(NamedTuple):
-    """A table file: its level, its bytes, its first and last key."""
+    """An SST file: its level, its size in bytes, and its first and last key."""
 
     level: int
     size: int
@@ -68,32 +75,32 @@ class File(NamedTuple):
 
 
 def mark_key(dead: Range) -> bytes:
-    """The key that says a range waits to be reclaimed."""
+    """Return the key of the marker that persists a pending range."""
     return MARK + dead.start
 
 
 def mark_value(dead: Range) -> bytes:
-    """The value of ``mark_key``."""
+    """Return the value of the marker that persists a pending range."""
     return _VALUE.pack(dead.frees) + dead.end
 
 
 def read_mark(key: bytes, value: bytes) -> Range:
-    """The range of a key and value on record; raises ``CorruptData``."""
+    """Decode a marker into its range, or raise ``CorruptData``."""
     if len(value) < _VALUE.size:
-        raise CorruptData(f"a deleted range on record has {len(value)} bytes, fewer than {_VALUE.size}")
+        raise CorruptData(f"reclaim marker has {len(value)} bytes, expected at least {_VALUE.size}")
     return Range(key[len(MARK) :], value[_VALUE.size :], int(_VALUE.unpack_from(value)[0]))
 
 
 def choose(waiting: Sequence[Range], files: Iterable[File], spare: int = 0) -> list[Range]:
-    """The ranges of ``waiting`` that lie in files of which enough (``DEAD_SHARE``) is dead. Pure.
+    """Return the ranges whose SST files contain at least ``DEAD_SHARE`` dead data. This function is pure.
 
-    A file counts where a range's data lies deepest: what is above is little and is rewritten with it.
+    Only the deepest level that overlaps a range counts. The levels above it hold little data and are compacted with it.
 
     Args:
-        waiting: the ranges.
-        files: all there are.
-        spare: so many bytes of files of which less is dead may be rewritten, too, those first that free most; and one
-            range in any case.
+        waiting: The pending ranges.
+        files: All live SST files.
+        spare: The budget in bytes for also compacting files below the threshold, in order of decreasing dead fraction.
+            If it is nonzero, at least one range is selected.
     """
     tables = _Tables(files)
     around = [tables.around(dead) for dead in waiting]
@@ -115,12 +122,15 @@ def choose(waiting: Sequence[Range], files: Iterable[File], spare: int = 0) -> l
 
 
 def _share(touched: Sequence[File], dead_in: Mapping[File, float]) -> float:
-    """How much of these files is dead; all of none: nothing is left, and it can be taken off the record."""
+    """Return the dead fraction of the files, or 1.0 if there are none, so that the range's marker is removed."""
     return sum(dead_in[file] for file in touched) / sum(file.size for file in touched) if touched else 1.0
 
 
 def thinned(waiting: Sequence[Range]) -> tuple[list[Range], list[Correction]]:
-    """``MOST`` of them at most, which count for all; and what is to be corrected on record. Pure."""
+    """Coalesce ranges until at most ``MOST`` remain. Return them with the marker updates. This function is pure.
+
+    Of each pair of neighbours, the larger range is kept and takes over the size of the other.
+    """
     left, corrections = list(waiting), list[Correction]()
     while len(left) > MOST:
         ordered = sorted(left)
@@ -134,7 +144,7 @@ def thinned(waiting: Sequence[Range]) -> tuple[list[Range], list[Correction]]:
 
 
 class _Tables:
-    """Table files by level, to find those around a range. Below level 0 no two files of a level overlap."""
+    """An index of SST files by level, for overlap queries. Files in the same level are disjoint, except in level 0."""
 
     def __init__(self, files: Iterable[File]) -> None:
         levels: dict[int, list[File]] = {}
@@ -159,40 +169,40 @@ class _Tables:
 
 
 class Waiting:
-    """The ranges that wait. Told of writes and flushes by the store; any thread."""
+    """The thread-safe queue of deleted ranges awaiting compaction. The store reports its writes and flushes to it."""
 
     def __init__(self, found: Iterable[Range], now_ms: int) -> None:
         self._lock = threading.Lock()
         self._ready, corrections = thinned(list(found))
-        """Deleted before the last flush, so that no memtable knows them."""
+        """Ranges deleted before the last flush, which are no longer in the active memtable."""
         self._fresh: list[Range] = []
         self._fresh_since_ms = now_ms
-        # Sums are kept, not made: they are asked for after each write.
+        # Keep running totals, because they are read after every write.
         self._ready_bytes = _frees(self._ready)
         self._fresh_bytes = 0
         self._look_ms = now_ms
-        """When to look next."""
+        """The time of the next check."""
         self._looked_ms = now_ms - AGAIN_MS
         self._spare_ms = now_ms
-        """When to look next for what is not worth it otherwise."""
+        """The earliest time at which the ``SPARE_BYTES`` budget is available again."""
         self._corrections = deque(corrections)
-        """In order. Whoever reclaims adds behind, and who writes takes from the front."""
+        """Marker updates in order. The reclaim thread appends to the queue, and the writer consumes from the front."""
         self.urgent = False
-        """The disk is almost full: every deletion is worth it, and soon, within bounds."""
+        """Whether the disk is nearly full. If so, even small deletions are reclaimed soon, within a budget."""
 
     @property
     def waiting_bytes(self) -> int:
-        """About how many bytes are deleted and not reclaimed."""
+        """The estimated size of the data that is deleted but not yet reclaimed."""
         return self._ready_bytes + self._fresh_bytes
 
     def corrections(self) -> list[Correction]:
-        """What the next write corrects on record."""
+        """Return the marker updates to include in the next write."""
         due = self._corrections
-        # One by one: an iterator fails when whoever reclaims adds some meanwhile.
+        # Use indexing: a deque iterator fails if the reclaim thread appends concurrently.
         return [due[place] for place in range(min(len(due), CORRECTED))]
 
     def written(self, dead: Iterable[Range], corrected: Sequence[Correction], now_ms: int) -> None:
-        """A write deleted ``dead`` just now, and ``corrected`` the record."""
+        """Record a completed write that deleted the ranges ``dead`` and applied the marker updates ``corrected``."""
         for _ in corrected:
             self._corrections.popleft()
         with self._lock:
@@ -203,7 +213,7 @@ class Waiting:
                 self._fresh_bytes += each.frees
 
     def needs_flush(self, now_ms: int) -> bool:
-        """Whether what a memtable still holds is worth writing it out early."""
+        """Return whether the deletions in the active memtable justify an early flush."""
         if not self._fresh:
             return False
         patience_ms = PATIENCE_MS
@@ -212,31 +222,31 @@ class Waiting:
         return now_ms - self._fresh_since_ms >= patience_ms or self._fresh_bytes >= WORTH_BYTES
 
     def flushed(self) -> None:
-        """The memtables were switched: what was deleted so far is in none that is written to."""
+        """Record a memtable switch, after which the ranges deleted so far are eligible for compaction."""
         with self._lock:
             self._ready += self._fresh
             self._ready_bytes += self._fresh_bytes
             self._fresh, self._fresh_bytes = [], 0
 
     def due(self, now_ms: int) -> bool:
-        """Whether it is time to ``take``."""
+        """Return whether it is time to call ``take``."""
         look_ms = min(self._look_ms, self._looked_ms + AGAIN_MS) if self.urgent else self._look_ms
         return bool(self._ready) and now_ms >= look_ms
 
     def ready(self) -> tuple[Range, ...]:
-        """What was deleted before the last flush: to be asked before the memtables that are written out are counted."""
+        """Return the ranges deleted before the last flush. Call this before checking for immutable memtables."""
         with self._lock:
             return tuple(self._ready)
 
     def take(self, ready: Sequence[Range], files: Iterable[File], now_ms: int) -> list[Range]:
-        """What of ``ready`` is worth reclaiming now; it waits no more."""
+        """Select the ranges of ``ready`` that are worth compacting now, and remove them from the queue."""
         spare = SPARE_BYTES if self.urgent and now_ms >= self._spare_ms else 0
         if spare:
             self._spare_ms = now_ms + LATER_MS
         chosen = dict.fromkeys(choose(ready, files, spare))
         with self._lock:
             waiting, self._ready = self._ready, []
-        # Without the lock, for which the loop's thread may wait.
+        # Do the slow part without the lock, which the event loop thread may be waiting for.
         left, corrections = thinned([dead for dead in waiting if dead not in chosen])
         self._corrections.extend(corrections)
         with self._lock:
@@ -246,7 +256,7 @@ class Waiting:
         return list(chosen)
 
     def ended(self, taken: Sequence[Range], *, done: bool) -> None:
-        """What was taken is done, and need not be looked at after a restart; or it waits again."""
+        """Schedule the removal of the markers of ``taken`` if ``done`` is true, and otherwise requeue the ranges."""
         if done:
             self._corrections.extend(Correction(dead, stays=False) for dead in taken)
             return
@@ -260,16 +270,17 @@ def _frees(ranges: Iterable[Range]) -> int:
 
 
 def last_before(end: bytes) -> bytes:
-    """A key behind every key of ours below ``end``, and below it itself: RocksDB counts the end of a compaction in.
+    """Return an inclusive upper bound for the keys below ``end``, because ``compact_range`` includes its end key.
 
-    Were it ``end``, a memtable with the next trim of the same stream, which begins there, would be written out.
+    The result sorts before ``end`` and after every smaller key of the schema. Passing ``end`` itself would flush a
+    memtable that holds the next trim of the same stream, which starts at that key.
     """
     body = end.rstrip(b"\0")
     return body[:-1] + bytes((body[-1] - 1,)) + b"\xff" * 16 if body else end
 
 
 def joined(ranges: Iterable[Range]) -> list[Range]:
-    """The same ranges in order, neighbours made one: what was trimmed piece by piece is rewritten once."""
+    """Sort the ranges and merge adjacent ones, so that a stream trimmed in several steps is compacted only once."""
     found: list[Range] = []
     for dead in sorted(ranges):
         if found and found[-1].end == dead.start:

@@ -1,6 +1,7 @@
-"""The durable store: ``Kv`` on RocksDB, and where every sync and every WAL switch of a node happens.
+"""The durable ``Kv`` on RocksDB. Every WAL sync and WAL switch of a node happens in this module.
 
-Measured on rocksdict 0.3.29: ``write`` and reads hold the GIL; ``flush_wal``, ``flush`` and ``close`` release it.
+In rocksdict 0.3.29, ``write`` and reads hold the GIL, while ``flush_wal``, ``flush`` and ``close`` release it
+(measured).
 """
 
 import contextlib
@@ -25,24 +26,24 @@ from durable_streams_cluster.storage.rocksdb.lsm_levels import Levels
 from durable_streams_cluster.storage.rocksdb.open import FAMILIES, WRITE_BUFFER, Setup, open_checked, write_options
 from durable_streams_cluster.storage.rocksdb.reader import RocksReader
 from durable_streams_cluster.storage.rocksdb.reclaim import MARK, Range, Waiting, read_mark
-from durable_streams_cluster.storage.rocksdb.wal_recovery import FAMILY_TURN, TURNS_KEPT, DurableTurn, turn_key
+from durable_streams_cluster.storage.rocksdb.wal_recovery import FAMILY_TURN, SEQ_WINDOW, DurableTurn, turn_key
 
 _RECORD_EVERY_MS: Final = 1000
-"""``durable-turn`` is written at most this often, in milliseconds."""
+"""The minimum interval between periodic fsyncs of the ``synced-batch`` file."""
 
 _OP_OVERHEAD: Final = 64
-"""Bytes a memtable needs for an entry beside key and value, rounded up (measured: 35)."""
+"""Memtable bytes per entry in addition to its key and value, rounded up (measured: 35)."""
 
 _OWN_OPS: Final = 4
-"""What ``write`` adds to a batch: two keys of turns, and the turn of each family."""
+"""Operations that ``write`` adds to every batch: two on sequence keys, and one per column family."""
 
 
 class RocksKv(RocksReader):
-    """A ``Kv`` in a data directory, which it holds until ``close``.
+    """A ``Kv`` in a data directory, which stays locked until ``close`` is called.
 
-    ``write``, ``get``, ``has`` and ``scan`` are the loop's, ``sync`` and ``flush`` the disk thread's. After any failure
-    but ``WriteStalled`` every call raises ``StorageError``: what is on disk is unknown, and only the recovery at the
-    next open finds out.
+    Reads and ``write`` run on the event loop thread; ``sync`` and ``flush`` run on the disk thread. After any failure
+    other than ``WriteStalled``, every call raises ``StorageError``, because the state on disk is unknown until the next
+    open recovers it.
     """
 
     def __init__(
@@ -69,21 +70,21 @@ class RocksKv(RocksReader):
         self._recorded_ms = clock.steady_ms()
         self._unflushed = 0
         self._moved = 0
-        """Bytes in the memtables that the last flush began to write out; none when they are."""
+        """Bytes in the memtables of the flush in progress, or 0 once it has finished."""
         self._flush_bytes = setup.flush_bytes
         self._flushed_ms = 0
         self._room = Room(database, families, directory.db, share, compacting=setup.compacting)
         self._levels = Levels((*families, database), families[Family.DATA], setup.flush_bytes)
         self._closed = False
         self._disk = threading.Lock()
-        """Held by whoever syncs, flushes or closes."""
+        """Held during a sync, flush or close."""
         self._gate = threading.Lock()
-        """Held during a write, and from before the last sync to the end of a flush."""
+        """Held during a write, and during a flush including the sync that precedes it."""
         self._waiting = Waiting(_marks(database), clock.steady_ms())
         self._reclaiming = threading.Lock()
-        """Held by whoever reclaims."""
+        """Held during ``reclaim``."""
         self.sync_count = 0
-        """Syncs of the write-ahead log that were really done."""
+        """The number of WAL fsyncs actually performed."""
 
     @classmethod
     def open(
@@ -96,25 +97,25 @@ class RocksKv(RocksReader):
         plan: DiskPlan | None = None,
         measure: Measure = measure,
     ) -> Self:
-        """Open the store in the directory ``path``, made when it is not there.
+        """Open the store in a data directory, and create it if it does not exist.
 
         Args:
-            path: the data directory.
-            memory_budget: bytes for everything, divided by ``MemoryShares``.
-            flush_bytes: bytes in memtables at which ``flush_due`` says so; by default what the budget gives. At twice
-                as many, writes are refused.
-            clock: says when ``durable-turn`` is due.
-            plan: how the disk is shared; None: there is no ballast, and room is not looked at.
-            measure: says how much room there is.
+            path: The data directory.
+            memory_budget: The total memory budget in bytes, which ``MemoryShares`` divides.
+            flush_bytes: The memtable size at which a flush is due. Writes stall at twice this size. By default, it is
+                derived from the memory budget.
+            clock: The clock that paces flushes, reclamation and fsyncs of the ``synced-batch`` file.
+            plan: The disk space plan. None disables the ballast and disk space monitoring.
+            measure: The function that measures free disk space.
 
         Raises:
-            DataDirLocked: another process holds the directory.
-            CorruptData: something that was synced is missing or damaged; nothing was changed.
-            StorageError: the directory or the database cannot be used.
+            DataDirLocked: Another process has locked the directory.
+            CorruptData: Synced data is missing or corrupt. Nothing was changed.
+            StorageError: The directory or the database cannot be used.
         """
         shares = MemoryShares.of(memory_budget)
         flush_bytes = flush_bytes or shares.flush_bytes
-        assert 0 < flush_bytes * 8 <= WRITE_BUFFER, "RocksDB must never reach the size at which it switches by itself"
+        assert 0 < flush_bytes * 8 <= WRITE_BUFFER, "flush_bytes must stay far below RocksDB's own flush threshold"
         directory = DataDir.open(path)
         durable = None
         share = Share(plan, Ballast(directory.ballast, plan.ballast), measure) if plan is not None else None
@@ -127,11 +128,11 @@ class RocksKv(RocksReader):
                 if share is None or not (io_errors.is_full(error) and make_hidden_room(directory.db, share)):
                     raise
                 database, turn = open_checked(directory.db, setup, durable.expected)
-            # RocksDB makes ``db`` and syncs what is in it, not its name. At every open, for a start that was killed
-            # may have made a name here that it did not sync.
+            # RocksDB syncs the contents of ``db`` but not its entry in the data directory. Sync at every open, because
+            # an earlier process may have died between creating an entry and syncing it.
             sync_directory(path)
             if turn != durable.turn:
-                durable.record(turn)  # recovery wrote it into table files
+                durable.record(turn)  # Recovery has flushed these batches to SST files.
             opened = cls(
                 directory=directory,
                 durable=durable,
@@ -144,7 +145,7 @@ class RocksKv(RocksReader):
         except OSError as error:
             _release(directory, durable)
             advice = io_errors.NO_ROOM if io_errors.is_full(error) else io_errors.UNREADABLE
-            raise StorageError(f"the data directory {path} cannot be used: {error}. {advice}") from error
+            raise StorageError(f"cannot use the data directory {path}: {error}. {advice}") from error
         except BaseException:
             _release(directory, durable)
             raise
@@ -156,28 +157,28 @@ class RocksKv(RocksReader):
         return opened
 
     @property
-    def last_write(self) -> int:
-        """The number of the newest write, 0 before the first ever."""
+    def last_seq(self) -> int:
+        """The sequence number of the last batch, or 0 if the store has never been written to."""
         return self._turn
 
     def write(self, batch: WriteBatch) -> None:
-        """Apply ``batch`` as the next turn, unsynced.
+        """Apply ``batch`` with the next sequence number, without syncing it.
 
         Raises:
-            WriteStalled: nothing was written: RocksDB is behind, a flush runs, or one is overdue.
-            StorageError: the outcome is unknown, or the store failed before or is closed.
+            WriteStalled: Nothing was written, because RocksDB stalled or a flush is in progress or overdue.
+            StorageError: The outcome is unknown, or the store has already failed or is closed.
         """
         if self._fault is not None:
             self._refuse()
         if self._unflushed >= 2 * self._flush_bytes:
-            raise WriteStalled(f"{self._unflushed} bytes wait for a flush")
-        # Never waited for: a flush blocks, and this is the loop's thread.
+            raise WriteStalled(f"flush is overdue: {self._unflushed} bytes in memtables")
+        # Never wait for the lock: a flush can block, and this is the event loop thread.
         if not self._gate.acquire(blocking=False):
-            raise WriteStalled("a flush runs")
+            raise WriteStalled("flush in progress")
         try:
             turn = self._turn + 1
             cost = batch.size + _OP_OVERHEAD * (len(batch.ops) + _OWN_OPS)
-            assert cost <= WRITE_BUFFER // 4, f"a batch of {batch.size} bytes"
+            assert cost <= WRITE_BUFFER // 4, f"batch of {batch.size} bytes is too large"
             rows = RocksBatch(True)
             handles = self._handles
             dead: list[Range] = []
@@ -188,12 +189,12 @@ class RocksKv(RocksReader):
                     rows.delete(op.key, handles[op.family])
                 elif isinstance(op, Deleted):
                     dead.append(Range(op.start, op.end, op.frees))
-                elif op.start < op.end:  # RocksDB refuses a range whose end comes first
+                elif op.start < op.end:  # RocksDB rejects an inverted range.
                     rows.delete_range(op.start, op.end, handles[op.family])
                     if op.frees:
                         dead.append(Range(op.start, op.end, op.frees))
             rows.put(turn_key(turn), b"")
-            rows.delete(turn_key(turn - TURNS_KEPT))
+            rows.delete(turn_key(turn - SEQ_WINDOW))
             for handle in handles:
                 rows.put(FAMILY_TURN, turn.to_bytes(8, "big"), handle)
             for each in dead:
@@ -207,7 +208,7 @@ class RocksKv(RocksReader):
             self._database.write(rows)
             if dead or corrections:
                 self._waiting.written(dead, corrections, self._clock.steady_ms())
-            # Only now: a sync that runs meanwhile must not count a write that was not finished when it began.
+            # Publish the sequence number last, so that a concurrent sync does not count an unfinished write.
             self._turn = turn
             self._unflushed += cost
         except BaseException as error:
@@ -219,26 +220,26 @@ class RocksKv(RocksReader):
             self._gate.release()
 
     def sync(self) -> int:
-        """Make every write that has returned durable; blocks.
+        """Make every completed write durable. Blocks until the WAL is synced.
 
         Returns:
-            The number of the newest durable write.
+            The sequence number of the last durable batch.
 
         Raises:
-            StorageError: what is durable is unknown, or the store failed before or is closed.
+            StorageError: The durable state is unknown, or the store has already failed or is closed.
         """
         with self._disk:
             return self._sync(record=False)
 
     def flush_due(self) -> bool:
-        """Whether memtables hold more than ``flush_bytes``, or deletions that wait to be reclaimed.
+        """Return whether the memtables have reached the flush threshold or hold deletions that should be reclaimed.
 
-        Not while a flush would wait for RocksDB, and every sync behind it; and not soon after the last one while more
-        is written than RocksDB can rewrite (``Levels``).
+        Return False while a flush would block in RocksDB and delay every sync, and while ``Levels`` paces flushes
+        because compaction cannot keep up with writes.
         """
-        # On a disk that is almost full little is kept in memtables, so that the next open needs little room.
+        # On a nearly full disk, keep the memtables small so that the next open needs little space.
         most = self._flush_bytes // 8 if self._room.low else self._flush_bytes
-        # Deletions are written out early only to be reclaimed; where that cannot be, each would leave one more file.
+        # Flush deletions early only if they can be compacted. Otherwise, each flush would just add a file.
         reclaims = self._room.compacting and self._waiting.needs_flush(self._clock.steady_ms())
         due = self._unflushed >= most or reclaims
         if not due or self._fault is not None or self._room.writing_out():
@@ -247,20 +248,21 @@ class RocksKv(RocksReader):
         return pause_ms is not None and self._clock.steady_ms() - self._flushed_ms >= pause_ms
 
     def flush(self) -> None:
-        """Switch to new memtables and a new WAL file, and start writing the old ones out.
+        """Switch to new memtables and a new WAL file, and start flushing the old memtables.
 
-        Every write before is synced first, so the new WAL never becomes durable before the old one, and is put on
-        record in ``durable-turn``, so damage anywhere in the old WAL is known for what it is. Writes meanwhile are
-        refused with ``WriteStalled``. Waits while RocksDB is several flushes or compactions behind.
+        All earlier writes are synced first, so the new WAL never becomes durable before the old one. Their sequence
+        number is persisted in ``synced-batch``, so that corruption anywhere in the old WAL is detected as a loss of
+        synced data. Concurrent writes raise ``WriteStalled``. The call blocks if RocksDB has a backlog of flushes or
+        compactions.
 
         Raises:
-            StorageError: what is durable is unknown, or the store failed before or is closed.
+            StorageError: The durable state is unknown, or the store has already failed or is closed.
         """
         with self._disk, self._gate:
             self._sync(record=True)
             unwritten = self._unwritten()
             try:
-                # The first one starts a new WAL; the others find it empty and start none.
+                # The first flush starts a new WAL. The others find it empty and keep it.
                 for family in (*self._families, self._database):
                     family.flush(False)
             except BaseException as error:
@@ -269,13 +271,14 @@ class RocksKv(RocksReader):
             self._waiting.flushed()
 
     def copy(self, place: Path) -> None:
-        """Make ``place``, on the same disk, a data directory with all that was written; table files are shared.
+        """Create a checkpoint: a data directory at ``place`` that contains all writes so far.
 
-        Blocks for as long as it takes to write memtables out, and no write is taken meanwhile: flush some time before.
+        SST files are hard-linked, so ``place`` must be on the same file system. Writes stall until the memtables are
+        flushed, so call ``flush`` shortly before to keep that stall short.
 
         Raises:
-            OSError: it cannot be made; nothing is lost.
-            StorageError: as of ``sync``.
+            OSError: The checkpoint cannot be created. The store is unaffected.
+            StorageError: The durable state is unknown, or the store has already failed or is closed.
         """
         with self._disk, self._gate:
             self._sync(record=True)
@@ -283,29 +286,32 @@ class RocksKv(RocksReader):
             for name in SMALL_FILES:
                 shutil.copyfile(self._directory.path / name, place / name)
             try:
-                # Else the checkpoint does it, and holds the interpreter's lock for as long as that takes.
+                # Flush explicitly. Otherwise, create_checkpoint flushes while it holds the GIL.
                 for family in (*self._families, self._database):
                     family.flush(True)
                 Checkpoint(self._database).create_checkpoint(str(place / self._directory.db.name))
             except Exception as error:
-                raise OSError(f"RocksDB says: {error}") from error
+                raise OSError(f"RocksDB checkpoint failed: {error}") from error
             self._moved = self._unflushed = 0
             self._waiting.flushed()
 
     def is_writing_out(self) -> bool:
-        """Whether memtables of earlier flushes are still being written."""
+        """Return whether a memtable flush is in progress."""
         return self._room.writing_out()
 
     def reclaim_due(self) -> bool:
-        """Whether deleted ranges wait that no memtable knows, and it is time to look at the files around them."""
+        """Return whether flushed deletions are pending and it is time to consider compacting them."""
         return self._fault is None and self._room.compacting and self._waiting.due(self._clock.steady_ms())
 
     def tend(self) -> Space | None:
-        """See ``Kv``.
+        """Check for background errors, measure free disk space and adjust compactions.
+
+        Returns:
+            The disk space, or None if the store has no disk space plan.
 
         Raises:
-            CorruptData: RocksDB found damage while it rewrote files.
-            StorageError: its own threads failed otherwise, the disk cannot be looked at, or the store failed before.
+            CorruptData: A compaction found corrupt data.
+            StorageError: A background job or the disk check failed, or the store has already failed.
         """
         with self._disk:
             if self._fault is not None:
@@ -317,26 +323,29 @@ class RocksKv(RocksReader):
                 if failed is None:
                     self._levels.balance()
             except Exception as error:
-                raise self._fail("a look at the disk", error) from error
+                raise self._fail("disk check", error) from error
             if failed is not None:
                 raise self._fail(*failed)
             self._waiting.urgent = self._room.low
             return space
 
     def reclaim(self) -> None:
-        """Rewrite the table files around deleted ranges, where that is worth it.
+        """Compact the SST files that overlap deleted ranges, where enough space would be freed.
 
-        RocksDB would write out a memtable that knows any key of a compacted range or its end, and with that switch the
-        WAL by itself. So a range comes here only after a flush that is done, nobody ever writes into it again
-        (``kv.DeleteRange``), and the end that RocksDB is told lies before its own (``last_before``).
+        If a memtable holds a key in the compacted range or at its end, RocksDB flushes it and so switches the WAL on
+        its own. Three rules prevent that. A range is compacted only after its deletion is completely flushed. The range
+        is never written again (``kv.DeleteRange``). The end key passed to RocksDB is below the end of the range
+        (``last_before``).
 
         Raises:
-            StorageError: as of ``sync``.
+            StorageError: The compaction failed. The error is fatal.
         """
         with self._reclaiming:
             data = self._families[Family.DATA]
             try:
-                ready = self._waiting.ready()  # before the count: a flush may begin at any time, and makes more ready
+                # Read the ranges before checking for immutable memtables. A flush can start at any time and add ranges
+                # whose deletions are not yet in an SST file.
+                ready = self._waiting.ready()
                 if self._closed or data.property_int_value("rocksdb.num-immutable-mem-table"):
                     return
                 files = [
@@ -347,7 +356,7 @@ class RocksKv(RocksReader):
                 for dead in reclaim.joined(taken):
                     if self._closed:
                         return
-                    if self._room.lacked():  # which ``compact_range`` does not tell
+                    if self._room.lacked():  # ``compact_range`` does not report failures.
                         break
                     options = CompactOptions()
                     options.set_exclusive_manual_compaction(False)
@@ -358,12 +367,13 @@ class RocksKv(RocksReader):
                     raise self._fail("reclaim", error) from error
 
     def close(self) -> None:
-        """Sync, then let go of the database and the directory; waits for a running ``sync``, and ends a ``reclaim``.
+        """Sync, close the database and unlock the directory. This method is idempotent.
 
-        A second call does nothing. A scan that was neither exhausted nor dropped keeps RocksDB's files open.
+        It waits for a running ``sync`` and cancels a running ``reclaim``. An unfinished scan that is still referenced
+        keeps RocksDB's files open.
 
         Raises:
-            StorageError: the last sync failed; all was let go of nevertheless.
+            StorageError: The final sync failed. The store is closed nevertheless.
         """
         with self._disk, self._gate:
             if self._closed:
@@ -374,11 +384,11 @@ class RocksKv(RocksReader):
                     self._sync(record=True)
             finally:
                 self._fault = self._fault or "the store is closed"
-                # RocksDB closes when nothing refers to it. Each of these also writes its memtables out, which fails
-                # after a fault, and says nothing new.
+                # RocksDB closes when the last reference is dropped. Closing a column family also flushes it. That fails
+                # after a fault, with an error that adds no information.
                 self._handles = ()
                 if self._reclaiming.locked():
-                    self._database.cancel_all_background(False)  # told to wait, it would hold the interpreter
+                    self._database.cancel_all_background(False)  # With wait=True, the call would hold the GIL.
                 with self._reclaiming:
                     pass
                 for family in (*self._families, self._database):
@@ -387,10 +397,10 @@ class RocksKv(RocksReader):
                 _release(self._directory, self._durable)
 
     def properties(self) -> dict[str, int]:
-        """Sizes in bytes, and a count of memtables, for metrics.
+        """Return storage statistics for metrics: sizes in bytes and the number of immutable memtables.
 
         Raises:
-            StorageError: the store failed or is closed.
+            StorageError: The store has failed or is closed.
         """
         if self._fault is not None:
             self._refuse()
@@ -415,14 +425,14 @@ class RocksKv(RocksReader):
         return turn
 
     def _unwritten(self) -> int:
-        """Bytes in memtables, those included that are being written out."""
+        """Return the bytes in all memtables, including those being flushed."""
         if self._moved and not self._room.writing_out():
             self._moved = 0
         return self._unflushed + self._moved
 
 
 def _marks(database: Rdict) -> list[Range]:
-    """The ranges on record as deleted and not reclaimed."""
+    """Return the persisted ranges that are deleted but not yet reclaimed."""
     cursor = database.iter(ReadOptions())
     cursor.seek(MARK)
     found = []

@@ -1,9 +1,13 @@
-"""What tells, at open, whether everything that was synced is there: turn numbers in the store, and one beside it.
+"""Detection of lost writes at startup, using batch sequence numbers in the store and in a separate file.
 
-RocksDB alone does not tell. It reports no missing WAL file, and in the mode that refuses damage in the middle it also
-refuses a lawful zero page in the tail that was never synced. It takes a MANIFEST whose end is cut, or whose last record
-has one bit flipped in its length, for a shorter one: then the newest table file of some family is not known any more,
-while the WAL that had the same is gone, and the family is silently shorter (measured). So each family says its turn.
+RocksDB alone cannot verify that all synced data is present:
+
+- It does not report a missing WAL file.
+- The recovery mode that rejects corruption in the middle of a WAL also rejects a zero page in the unsynced tail, which
+  is a normal result of a power loss.
+- It accepts a MANIFEST that is truncated, or has a flipped bit in the length of its last record, as a shorter one. The
+  newest SST file of a column family is then forgotten after its WAL was deleted, so that column family silently loses
+  data (observed in tests). To detect this, each column family stores the sequence number of the last batch.
 """
 
 import errno
@@ -19,77 +23,81 @@ from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.storage import io_errors
 from durable_streams_cluster.storage.data_dir import named, write_file
 
-TURNS_KEPT: Final = 64
-"""Each write puts the key of its own turn and deletes the key this many turns older."""
+SEQ_WINDOW: Final = 64
+"""Every batch adds the key of its own sequence number and deletes the key from this many batches earlier."""
 
 _MAGIC: Final = b"dturn\x00\x00\x01"
 _RECORD: Final = struct.Struct(">8sQI")
 _SLOT: Final = 4096
-"""The records are in different pages, so that a torn write damages one of them."""
+"""The slot size in bytes. Each record is in its own page, so a torn write can corrupt only one of them."""
 _NOTE: Final = 2 * _SLOT
-"""Where the third record is."""
+"""The offset of the third record, which is never synced explicitly."""
 
 _CURRENT: Final = re.compile(rb"MANIFEST-[0-9]{6,}\n")
 
 BLOCK: Final = 32 * 1024
-"""A WAL or MANIFEST is read in blocks of so many bytes."""
+"""The block size of a WAL or MANIFEST, in bytes."""
 HEADER: Final = 7
-"""Bytes before each record of a WAL or MANIFEST."""
-_ENDLESS: Final = frozenset({5, 6, 7, 8, 11, 131})
-"""Types of records in recycled files, which ours are not."""
+"""The size of a record header in a WAL or MANIFEST, in bytes."""
+_RECYCLABLE_TYPES: Final = frozenset({5, 6, 7, 8, 11, 131})
+"""Record types that occur only in recycled log files. This store does not recycle log files."""
 _FIRST: Final = 2
 _MIDDLE: Final = 3
 _GO_ON: Final = frozenset({3, 4})
-"""Types of the parts of a record that goes over several blocks; the others are whole records."""
+"""The record types that continue a record from an earlier block (kMiddleType and kLastType)."""
 
 NEXT_STEP: Final = f"Nothing was changed. {io_errors.NEXT_STEP}"
 
 FAMILY_TURN: Final = b"\xff\xffturn"
-"""The key, in each family, of the newest turn that wrote anything at all: behind every key of the family's own."""
+"""The key under which each column family stores the last batch sequence number. It sorts after all other keys."""
 
-FIRST_TURNS: Final = range(1 - TURNS_KEPT, 1)
-"""The turns that a new store is given keys of, so that the first real one has a key to delete like any other."""
+FIRST_TURNS: Final = range(1 - SEQ_WINDOW, 1)
+"""Sequence numbers whose keys a new store starts with, so that the first batches also have a key to delete."""
 
 
 def turn_key(turn: int) -> bytes:
-    """The key that says turn ``turn`` was written."""
-    return (turn + TURNS_KEPT).to_bytes(8, "big")
+    """Return the key that records that the batch with sequence number ``turn`` was written."""
+    return (turn + SEQ_WINDOW).to_bytes(8, "big")
 
 
 def check_turns(keys: Sequence[bytes], manifest: Path, logs: Sequence[str] = ()) -> int:
-    """The newest turn in the store, given the turn keys found there, in order; the rest is for the message.
+    """Verify that the sequence keys have no gap, and return the sequence number of the last batch.
 
-    A store that lost nothing holds exactly the keys of its newest ``TURNS_KEPT`` turns. One that lost turns i to j
-    still holds the key i-64, because its deletion was lost with turn i: a gap of any length shows, for ever. A ring of
-    64 places holding the newest turn in each would show nothing once 64 more turns were written after the gap, for
-    every place would have been written anew. A single counter shows nothing at all.
+    An intact store holds exactly the keys of its last ``SEQ_WINDOW`` batches. A store that lost batches i to j still
+    holds key i-64, because batch i would have deleted it. A gap of any length therefore stays detectable. A ring of 64
+    slots would hide the gap once 64 more batches had overwritten every slot, and a single counter would never reveal
+    it.
+
+    Args:
+        keys: The sequence keys in the store, in order.
+        manifest: The current MANIFEST, for the error message.
+        logs: The names of the WAL files, for the error message.
 
     Raises:
-        CorruptData: turns are missing between turns that are there.
+        CorruptData: A batch before the last one is missing.
     """
-    found = [int.from_bytes(key, "big") - TURNS_KEPT for key in keys]
+    found = [int.from_bytes(key, "big") - SEQ_WINDOW for key in keys]
     newest = found[-1] if found else 0
-    if found == list(range(newest - TURNS_KEPT + 1, newest + 1)):
+    if found == list(range(newest - SEQ_WINDOW + 1, newest + 1)):
         return newest
     present = set(found)
-    lost = next((turn for turn in range(newest - 1, -TURNS_KEPT, -1) if turn not in present), newest)
+    lost = next((turn for turn in range(newest - 1, -SEQ_WINDOW, -1) if turn not in present), newest)
     raise CorruptData(
-        f"{manifest.parent} lost writes in the middle (turn {lost} and maybe more, while {newest} is there): "
-        f"a write-ahead log file (*.log; there: {', '.join(logs) or 'none'}) or the end of {manifest.name} is missing. "
-        f"{NEXT_STEP}"
+        f"{manifest.parent} has a gap in its writes (batch {lost} is missing, but batch {newest} is present): "
+        f"a WAL file (found: {', '.join(logs) or 'none'}) or the end of {manifest.name} is missing. {NEXT_STEP}"
     )
 
 
 def check_families(turns: Mapping[str, bytes | None], newest: int, manifest: Path) -> None:
-    """Refuse a store in which one family ends before the others.
+    """Verify that every column family contains the last batch.
 
     Args:
-        turns: the value of ``FAMILY_TURN`` by family; a store has none before its first write.
-        newest: the newest turn, as of ``check_turns``.
-        manifest: what tells RocksDB which table files belong to which family.
+        turns: The value of ``FAMILY_TURN`` in each column family. It is None before the store's first write.
+        newest: The sequence number of the last batch, from ``check_turns``.
+        manifest: The current MANIFEST, which assigns SST files to column families.
 
     Raises:
-        CorruptData: some family ends at another turn than the store.
+        CorruptData: A column family ends at a different batch than the store.
     """
     if newest == 0 and all(turn is None for turn in turns.values()):
         return
@@ -97,41 +105,42 @@ def check_families(turns: Mapping[str, bytes | None], newest: int, manifest: Pat
         found = -1 if turn is None else int.from_bytes(turn, "big")
         if found != newest:
             raise CorruptData(
-                f"{manifest} is damaged or was cut: it leads to turn {newest} of the store, but to turn {found} of the "
-                f"family {family}, so that files of it are not known. {NEXT_STEP}"
+                f"{manifest} is corrupt or truncated: the store ends at batch {newest}, but column family {family} "
+                f"ends at batch {found}, so some SST files are not listed. {NEXT_STEP}"
             )
 
 
 def read_current(path: Path) -> Path:
-    """The MANIFEST that the file CURRENT in ``path`` names.
+    """Return the path of the MANIFEST that the CURRENT file in ``path`` points to.
 
     Raises:
-        CorruptData: the content is none that RocksDB writes, or what it names is not there.
-        OSError: as the system says.
+        CorruptData: CURRENT has invalid content, or the MANIFEST does not exist.
+        OSError: CURRENT cannot be read.
     """
     current = path / "CURRENT"
     content = current.read_bytes()
     if not _CURRENT.fullmatch(content):
-        raise CorruptData(f"{current} is damaged: it holds {content[:64]!r}. {NEXT_STEP}")
+        raise CorruptData(f"{current} is corrupt: unexpected content {content[:64]!r}. {NEXT_STEP}")
     manifest = path / content.decode().strip()
     if not manifest.is_file():
-        raise CorruptData(f"{current} names {manifest.name}, which is not there: one of them is damaged. {NEXT_STEP}")
+        raise CorruptData(f"{current} points to {manifest.name}, which does not exist. {NEXT_STEP}")
     return manifest
 
 
 def find_pitfall(path: Path) -> int | None:
-    """At which byte of a WAL or MANIFEST RocksDB would stop for ever, or skip records in silence; or None.
+    """Return the offset in a WAL or MANIFEST at which RocksDB would hang or silently skip records, or None.
 
-    Its reader takes a record type that only recycled files have for a bad record without stepping over it, and reads
-    it again, in every recovery mode, holding the interpreter lock (RocksDB 10.4.2; facebook/rocksdb#13333). One
-    flipped bit makes such a type of an ordinary one, and so can a disk that was full. So the headers are walked here
-    as that reader would; it skips what fails its checksum, and therefore sees some of these headers, but no others.
+    RocksDB hangs on a record type that occurs only in recycled files. Its reader treats the record as bad but does not
+    advance, and rereads it forever while holding the GIL. This happens in every recovery mode (RocksDB 10.4.2;
+    facebook/rocksdb#13333). One flipped bit or a full disk can produce such a type. This function therefore walks the
+    headers like RocksDB's reader. That reader also skips data after a checksum failure, so it sees a subset of the
+    headers visited here.
 
-    Zeros in the place of a header it takes for the end of a block. If a record happens to begin with a later block, it
-    goes on there: what a power cut did to bytes that were never synced would look like a loss in the middle.
+    RocksDB treats a header of zeros as the end of a block. If a later block starts with a record, it continues there. A
+    hole that a power loss left in unsynced bytes would then look like a gap in the middle of the writes.
 
     Raises:
-        OSError: as the system says.
+        OSError: The file cannot be read.
     """
     with path.open("rb") as file:
         start = 0
@@ -146,7 +155,7 @@ def find_pitfall(path: Path) -> int | None:
                     break
                 if hole is not None:
                     return hole
-                if kind in _ENDLESS:
+                if kind in _RECYCLABLE_TYPES:
                     return start + at
                 at += HEADER + length
             start += len(block)
@@ -154,17 +163,17 @@ def find_pitfall(path: Path) -> int | None:
 
 
 def find_damage(path: Path) -> int | None:
-    """Where in a MANIFEST RocksDB would find damage, in bytes from the start, or None; a torn end is none.
+    """Return the offset of the first corrupt record in a MANIFEST, or None. A torn final header is not corruption.
 
-    Slow, 0.1 µs a byte, so only for a file that was refused.
+    This is slow (0.1 µs per byte), so call it only for a file that RocksDB has rejected.
 
     Raises:
-        OSError: as the system says.
+        OSError: The file cannot be read.
     """
     with path.open("rb") as file:
         start = 0
         begun: int | None = None
-        """Where the record began that goes on in this block."""
+        """The start offset of the fragmented record that continues in this block."""
         while block := file.read(BLOCK):
             at, last = 0, len(block) - HEADER
             while at <= last:
@@ -186,7 +195,7 @@ def find_damage(path: Path) -> int | None:
 
 
 def _is_sound(record: bytes) -> bool:
-    """Whether the checksum of a whole record is right: CRC-32C of type and content, masked as LevelDB does."""
+    """Return whether a record's checksum is valid: the CRC-32C of its type and payload, masked as in LevelDB."""
     crc = 0xFFFFFFFF
     for byte in record[6:]:
         crc = _CRC32C[(crc ^ byte) & 0xFF] ^ crc >> 8
@@ -205,11 +214,12 @@ _CRC32C: Final = tuple(map(_crc32c_of, range(256)))
 
 
 class DurableTurn:
-    """The file ``durable-turn``: a turn known to be synced, hence one that must be there at the next open.
+    """The ``synced-batch`` file, which holds the sequence number of a synced batch that recovery must find.
 
-    Two records are synced in turn, at most once a second. The third is only written, after each sync of the WAL: a
-    power cut may take it or tear it, and then the other two count. But when only the process ends, it is exact: damage
-    to the very last bytes that were synced is then not taken for what a power cut does to bytes that were not.
+    Two records are overwritten alternately and fsynced, at most once per second. A third record, the hint, is written
+    after every WAL sync but is not fsynced. A power loss can lose or tear the hint, in which case the other two records
+    apply. After a process crash the hint is exact, so corruption of the most recently synced bytes is not mistaken for
+    an unsynced tail.
     """
 
     def __init__(self, path: Path, handle: int, turn: int, slot: int, noted: int) -> None:
@@ -217,39 +227,41 @@ class DurableTurn:
         self._handle: int | None = handle
         self._slot = slot
         self.turn = turn
-        """The newest turn on record on disk."""
+        """The highest sequence number that is durably stored in this file."""
         self.expected = max(turn, noted)
-        """The turn that the store must hold when it is opened."""
+        """The sequence number that the store must have reached when it is opened."""
 
     @classmethod
     def open(cls, path: Path, database: Path) -> Self:
-        """Open the file, made with turn 0 when neither it nor ``database``, which is made after it, is there.
+        """Open the file. Create it with sequence number 0 if neither it nor ``database`` exists.
+
+        The file is always created before the database.
 
         Raises:
-            CorruptData: it is missing beside a database, or no record in it is sound.
-            OSError: as the system says.
+            CorruptData: The file is missing although the database exists, or it has no valid record.
+            OSError: The file cannot be created or read.
         """
         if not path.exists():
             if database.exists():
-                raise CorruptData(f"{path} is missing although {database} is there. {NEXT_STEP}")
+                raise CorruptData(f"{path} is missing although {database} exists. {NEXT_STEP}")
             first = _pack(0)
             write_file(path, first.ljust(_SLOT, b"\0") + first.ljust(_SLOT, b"\0"))
         content = path.read_bytes()
         found = [(turn, slot) for slot in (0, 1) if (turn := _unpack(content, slot * _SLOT)) is not None]
         if not found:
-            raise CorruptData(f"{path} is damaged: none of its two records is sound. {NEXT_STEP}")
+            raise CorruptData(f"{path} is corrupt: both of its records are invalid. {NEXT_STEP}")
         turn, slot = max(found)
         noted = _unpack(content, _NOTE) or 0
         return cls(path, os.open(path, os.O_RDWR | os.O_CLOEXEC), turn, slot, noted)
 
     def record(self, turn: int) -> None:
-        """Put ``turn`` on record and on disk; blocks.
+        """Write ``turn`` and block until it is fsynced.
 
         Raises:
-            OSError: as the system says; fatal, for what is on disk is unknown.
+            OSError: The write failed. The error is fatal, because the state on disk is unknown.
         """
-        assert self._handle is not None, "closed"
-        # The older record is overwritten; the newer one stays whole whatever happens to this write.
+        assert self._handle is not None, "file is closed"
+        # Overwrite the older record, so that the newer one stays intact if this write is torn.
         slot = 1 - self._slot
         self._write(turn, slot * _SLOT)
         with named(self._path):
@@ -258,22 +270,22 @@ class DurableTurn:
         self.turn = turn
 
     def note(self, turn: int) -> None:
-        """Put ``turn`` on record for as long as the machine runs; costs one system call.
+        """Write ``turn`` as the hint, with one system call. The hint survives a process crash but not a power loss.
 
         Raises:
-            OSError: as the system says; fatal.
+            OSError: The write failed. The error is fatal.
         """
         self._write(turn, _NOTE)
 
     def _write(self, turn: int, at: int) -> None:
-        assert self._handle is not None, "closed"
+        assert self._handle is not None, "file is closed"
         record = _pack(turn)
         with named(self._path):
             if os.pwrite(self._handle, record, at) != len(record):
                 raise OSError(errno.EIO, "short write")
 
     def close(self) -> None:
-        """Close the file; a second call does nothing."""
+        """Close the file. This method is idempotent."""
         if self._handle is not None:
             os.close(self._handle)
             self._handle = None

@@ -117,7 +117,7 @@ def test_a_damaged_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "data" / "n1" / "identity").write_text("{")
     code, out, err = run(LocalCluster(tmp_path))
     assert (code, out) == (2, "")
-    assert "data/n1/identity is damaged" in err
+    assert "data/n1/identity is corrupt" in err
 
 
 # --- Running the cluster

@@ -1,4 +1,4 @@
-"""Damage to the files beside the write-ahead log: refused with the file's name and the next step, or harmless."""
+"""Corruption of files other than the WAL is either harmless or rejected with the file name and the next step."""
 
 import os
 import random
@@ -14,7 +14,7 @@ from durable_streams_cluster.storage.rocksdb.wal_recovery import FAMILY_TURN, ch
 from tests.cluster.storage.crashes import (
     DATA,
     LOG,
-    Hand,
+    ManualClock,
     assert_refused,
     crash,
     cut,
@@ -35,8 +35,8 @@ ALL = list(range(1, 101))
 
 
 @pytest.fixture
-def stored(kv: RocksKv, tmp_path: Path, clock: Hand) -> Path:
-    """A crash with turns 1 to 50 in table files and 51 to 100 in the write-ahead log, all synced and on record."""
+def crash_image(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> Path:
+    """A crash image with batches 1 to 50 in SST files and 51 to 100 in the WAL, all recorded as synced."""
     synced_and_recorded(kv, clock, 50)
     kv.flush()
     written_out(kv)
@@ -52,52 +52,54 @@ def manifest(path: Path) -> Path:
 
 
 @pytest.mark.parametrize("content", [b"", b"MANIFEST-000005", b"MANIFEST-00000\n", b"nANIFEST-000005\n", b"\0" * 16])
-def test_a_damaged_current_is_refused(stored: Path, content: bytes) -> None:
-    (stored / "db" / "CURRENT").write_bytes(content)
-    assert_refused(stored, rf"{stored}/db/CURRENT is damaged: it holds b.*")
+def test_a_damaged_current_is_refused(crash_image: Path, content: bytes) -> None:
+    (crash_image / "db" / "CURRENT").write_bytes(content)
+    assert_refused(crash_image, rf"{crash_image}/db/CURRENT is corrupt: unexpected content b.*")
 
 
-def test_a_current_that_names_nothing_is_refused(stored: Path) -> None:
-    (stored / "db" / "CURRENT").write_bytes(b"MANIFEST-000004\n")
-    assert_refused(stored, rf"{stored}/db/CURRENT names MANIFEST-000004, which is not there")
+def test_a_current_that_names_nothing_is_refused(crash_image: Path) -> None:
+    (crash_image / "db" / "CURRENT").write_bytes(b"MANIFEST-000004\n")
+    assert_refused(crash_image, rf"{crash_image}/db/CURRENT points to MANIFEST-000004, which does not exist")
 
 
-def test_a_current_that_names_an_older_manifest_is_refused(stored: Path) -> None:
-    """One that RocksDB had no time to remove: here, from when the store was new."""
-    old = stored / "db" / "MANIFEST-000004"
-    old.write_bytes(manifest(stored).read_bytes())
+def test_a_current_that_names_an_older_manifest_is_refused(crash_image: Path) -> None:
+    """The stale MANIFEST simulates one that RocksDB had not yet deleted."""
+    old = crash_image / "db" / "MANIFEST-000004"
+    old.write_bytes(manifest(crash_image).read_bytes())
     cut(old, headers(old)[-3])
-    (stored / "db" / "CURRENT").write_bytes(b"MANIFEST-000004\n")
-    assert_refused(stored, r"MANIFEST-000004")
+    (crash_image / "db" / "CURRENT").write_bytes(b"MANIFEST-000004\n")
+    assert_refused(crash_image, r"MANIFEST-000004")
 
 
 @pytest.fixture
-def recovered(stored: Path, clock: Hand) -> Path:
-    """The same after a recovery, which put the log's content into one table file a family; then the next crash."""
-    opened = reopen(stored, clock)
+def recovered_image(crash_image: Path, clock: ManualClock) -> Path:
+    """A second crash image, taken after recovery has flushed the WAL into one SST file per column family."""
+    opened = reopen(crash_image, clock)
     # RocksDB deletes the recovered WAL in the background. While it exists, a truncated MANIFEST loses nothing.
-    until(lambda: len(wals(stored)) == 1, "the recovered WAL was not deleted")
-    again = crash(stored)
+    until(lambda: len(wals(crash_image)) == 1, "the recovered WAL was not deleted")
+    again = crash(crash_image)
     opened.close()
     return again
 
 
 @pytest.mark.parametrize("records", [1, 2, 3, 4])
-def test_a_manifest_that_lost_its_end_is_refused(recovered: Path, records: int) -> None:
-    """RocksDB takes a cut for the end. Then the newest files of some families are unknown, and the log is gone."""
-    path = manifest(recovered)
+def test_a_manifest_that_lost_its_end_is_refused(recovered_image: Path, records: int) -> None:
+    """RocksDB accepts the truncated file. It then forgets the newest SST files, whose WAL is already deleted."""
+    path = manifest(recovered_image)
     cut(path, headers(path)[-records] + 5)
-    assert_refused(recovered, r"MANIFEST-\d+")
+    assert_refused(recovered_image, r"MANIFEST-\d+")
 
 
-def test_one_flipped_bit_in_the_length_of_a_last_record_is_refused(recovered: Path) -> None:
-    """It makes the record longer than the file, and so "cut", for RocksDB."""
-    path = manifest(recovered)
+def test_one_flipped_bit_in_the_length_of_a_last_record_is_refused(recovered_image: Path) -> None:
+    """The record then extends past the end of the file, so RocksDB treats it as a torn tail."""
+    path = manifest(recovered_image)
     for header in headers(path)[-2:]:
         content = path.read_bytes()
         damage(path, header + 4, bytes([content[header + 4] | 0x80]))
         assert path.read_bytes() != content
-        assert_refused(recovered, r"MANIFEST-\d+ is damaged or was cut: it leads to turn 100 of the store, but to turn")
+        assert_refused(
+            recovered_image, r"MANIFEST-\d+ is corrupt or truncated: the store ends at batch 100, but column"
+        )
         path.write_bytes(content)
 
 
@@ -114,15 +116,15 @@ def test_families_may_lack_a_turn_only_before_the_first_write() -> None:
     with pytest.raises(CorruptData):
         check_families({"log": None, "data": None}, 7, Path("MANIFEST-000005"))
     check_families({"log": (7).to_bytes(8, "big"), "data": (7).to_bytes(8, "big")}, 7, Path("MANIFEST-000005"))
-    with pytest.raises(CorruptData, match=r"MANIFEST-000005 .* turn 7 of the store, but to turn -1 of the family data"):
+    with pytest.raises(CorruptData, match=r"MANIFEST-000005 .* at batch 7, but column family data ends at batch -1"):
         check_families({"log": (7).to_bytes(8, "big"), "data": None}, 7, Path("MANIFEST-000005"))
 
 
-# --- One bit anywhere
+# --- Single bit flips
 
 
 def flips(content: bytes, count: int, chance: random.Random) -> list[bytes]:
-    """``count`` copies with one bit flipped, or all of them when there are fewer."""
+    """Return up to ``count`` copies of ``content``, each with a different bit flipped."""
     places = [(at, bit) for at in range(len(content)) for bit in range(8)]
     found = []
     for at, bit in places if len(places) <= count else chance.sample(places, count):
@@ -142,18 +144,18 @@ def flips(content: bytes, count: int, chance: random.Random) -> list[bytes]:
         ("db/rocksdict-config.json", True),
         ("db/LOG", True),
         ("format", None),
-        ("durable-turn", None),
+        ("synced-batch", None),
     ],
 )
-def test_one_flipped_bit_is_refused_or_harmless(stored: Path, pattern: str, harmless: bool | None) -> None:
-    """``harmless`` None: either, as the bit may be in a comment or in an older record."""
-    path = next(stored.glob(pattern))
-    copy = stored.with_name("flipped")
+def test_one_flipped_bit_is_refused_or_harmless(crash_image: Path, pattern: str, harmless: bool | None) -> None:
+    """``harmless=None`` allows both outcomes, because the bit may be in a comment or in the older record."""
+    path = next(crash_image.glob(pattern))
+    copy = crash_image.with_name("flipped")
     flipped = flips(path.read_bytes(), 40, random.Random(pattern))
     for content in (*flipped, b"", path.read_bytes()[:-1]):
         shutil.rmtree(copy, ignore_errors=True)
-        shutil.copytree(stored, copy)
-        (copy / path.relative_to(stored)).write_bytes(content)
+        shutil.copytree(crash_image, copy)
+        (copy / path.relative_to(crash_image)).write_bytes(content)
         refused = ""
         try:
             opened = reopen(copy)
@@ -164,13 +166,13 @@ def test_one_flipped_bit_is_refused_or_harmless(stored: Path, pattern: str, harm
             assert path.name in refused
             assert "Next step: " in refused
         else:
-            assert harmless is not False or pattern == "db/MANIFEST-*", "a record at its end may be one without effect"
+            assert harmless is not False or pattern == "db/MANIFEST-*", "only a trailing MANIFEST record may be a no-op"
             assert turns(opened) == ALL
             opened.close()
 
 
 def test_one_flipped_bit_in_a_table_file_is_told_with_its_name(kv: RocksKv, tmp_path: Path) -> None:
-    """At open or when it is read; ``has`` and ``get`` of every key, and scans, in both directions."""
+    """The error may surface at open, or in ``has``, ``get`` or a scan in either direction."""
     write(kv, 50)
     kv.close()
     path = tmp_path / "kv"
@@ -186,7 +188,7 @@ def test_one_flipped_bit_in_a_table_file_is_told_with_its_name(kv: RocksKv, tmp_
 
 
 def read_all(path: Path) -> str:
-    """Open the store of 50 turns and read it in every way there is: what it said against it, or nothing."""
+    """Open a store of 50 batches and use every kind of read. Return the corruption error, or an empty string."""
     kv = None
     try:
         kv = reopen(path)
@@ -204,9 +206,9 @@ def read_all(path: Path) -> str:
 
 
 def test_damage_that_a_rewrite_meets_is_told_although_nobody_writes(tmp_path: Path) -> None:
-    """RocksDB's own thread fails, and tells nobody until the next write."""
+    """RocksDB itself would report the background error only at the next write."""
     kv = reopen(tmp_path)
-    for count in (400, 1):  # two files that overlap: they are merged, not only moved
+    for count in (400, 1):  # Two overlapping files force a merge instead of a trivial move.
         write(kv, count)
         kv.sync()
         kv.flush()
@@ -217,24 +219,24 @@ def test_damage_that_a_rewrite_meets_is_told_although_nobody_writes(tmp_path: Pa
     kv._families[DATA].set_options({"level0_file_num_compaction_trigger": "1"})
     while not kv._database.property_int_value("rocksdb.background-errors"):
         os.sched_yield()
-    with pytest.raises(CorruptData, match=rf"compaction failed in {tmp_path}: .*{largest}.*Next step: keep this"):
+    with pytest.raises(CorruptData, match=rf"compaction failed in {tmp_path}: .*{largest}.*Next step: preserve this"):
         kv.tend()
     with pytest.raises(StorageError, match="is unusable"):
         kv.sync()
     kv.close()
 
 
-def test_a_missing_table_file_is_refused(stored: Path) -> None:
-    largest = max((stored / "db").glob("*.sst"), key=lambda each: each.stat().st_size)
+def test_a_missing_table_file_is_refused(crash_image: Path) -> None:
+    largest = max((crash_image / "db").glob("*.sst"), key=lambda each: each.stat().st_size)
     largest.unlink()
-    assert_refused(stored, rf"{largest} is damaged \(.*No such file or directory")
+    assert_refused(crash_image, rf"{largest} is corrupt \(.*No such file or directory")
 
 
-# --- Damage to the very last bytes that were synced
+# --- Corruption of the most recently synced bytes
 
 
-def test_damage_right_before_a_kill_is_refused(kv: RocksKv, tmp_path: Path, clock: Hand) -> None:
-    """Synced within the last second, so not on record on disk yet; but the machine ran on."""
+def test_damage_right_before_a_kill_is_refused(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
+    """The last sync is recorded only in the unsynced hint, which survives a process crash."""
     synced_and_recorded(kv, clock, 20)
     write(kv, 20)
     kv.sync()
@@ -242,7 +244,7 @@ def test_damage_right_before_a_kill_is_refused(kv: RocksKv, tmp_path: Path, cloc
     path = crash(tmp_path / "kv")
     wal = wals(path)[-1]
     damage(wal, headers(wal)[-6] + 20, b"\xff\x00\xff")
-    assert_refused(path, rf"{wal} is damaged .*: turn 40 was synced, but only \d\d is there")
+    assert_refused(path, rf"{wal} is corrupt .*: batch 40 was synced, but the store ends at batch \d\d\.")
 
 
 def test_a_sync_that_does_not_say_its_file_is_of_the_newest_log(tmp_path: Path) -> None:

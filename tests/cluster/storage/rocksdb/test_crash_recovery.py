@@ -1,4 +1,4 @@
-"""What a store says of a directory that lost power or was damaged: all that was synced is there, or a refusal."""
+"""After a power loss or corruption, the store either recovers every synced batch or refuses to open."""
 
 import logging
 import os
@@ -17,7 +17,7 @@ from tests.cluster.storage.crashes import (
     LOG,
     MIB,
     PAGE,
-    Hand,
+    ManualClock,
     assert_refused,
     crash,
     cut,
@@ -48,7 +48,7 @@ def test_a_crash_loses_nothing_synced(kv: RocksKv, tmp_path: Path, flushes: int)
         kv.sync()
         kv.flush()
         for family in (*kv._families, kv._database):
-            family.flush(True)  # no table file is being written while the directory is copied
+            family.flush(True)  # Wait, so that no SST file is written during the copy.
     write(kv, 30)
     synced = kv.sync()
     size = wals(tmp_path / "kv")[-1].stat().st_size
@@ -57,12 +57,12 @@ def test_a_crash_loses_nothing_synced(kv: RocksKv, tmp_path: Path, flushes: int)
     cut(wals(path)[-1], size)
     opened = reopen(path)
     assert turns(opened) == list(range(1, synced + 1))
-    assert opened.last_write == opened.sync() == synced
+    assert opened.last_seq == opened.sync() == synced
     opened.close()
 
 
 @pytest.mark.parametrize("lost", [1, 7, 1000, 1500, 5000])
-def test_a_torn_tail_is_cut(kv: RocksKv, tmp_path: Path, clock: Hand, lost: int) -> None:
+def test_a_torn_tail_is_cut(kv: RocksKv, tmp_path: Path, clock: ManualClock, lost: int) -> None:
     write(kv, 20)
     clock.now = 1000
     kv.sync()
@@ -71,7 +71,7 @@ def test_a_torn_tail_is_cut(kv: RocksKv, tmp_path: Path, clock: Hand, lost: int)
     wal = wals(path)[-1]
     cut(wal, wal.stat().st_size - lost)
     opened = reopen(path)
-    left = opened.last_write
+    left = opened.last_seq
     assert 20 <= left < 40
     assert turns(opened) == list(range(1, left + 1))
     write(opened, 5)
@@ -82,7 +82,7 @@ def test_a_torn_tail_is_cut(kv: RocksKv, tmp_path: Path, clock: Hand, lost: int)
 
 
 def test_a_zero_page_in_the_unsynced_tail_is_cut(
-    kv: RocksKv, tmp_path: Path, clock: Hand, caplog: pytest.LogCaptureFixture
+    kv: RocksKv, tmp_path: Path, clock: ManualClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     write(kv, 20)
     clock.now = 1000
@@ -94,12 +94,14 @@ def test_a_zero_page_in_the_unsynced_tail_is_cut(
     zero_page_after(damaged, synced)
     with caplog.at_level(logging.WARNING):
         opened = reopen(path)
-    left = opened.last_write
+    left = opened.last_seq
     assert 20 <= left < 40
     assert turns(opened) == list(range(1, left + 1))
-    assert f"{damaged} is damaged" in caplog.text
-    assert f"Everything after turn {left} is dropped" in caplog.text
-    # What is written now must not come back behind the damage: the old WAL is out of use before open returns.
+    assert "discarding a corrupt unsynced tail" in caplog.records[-1].message
+    fields = vars(caplog.records[-1])["fields"]
+    assert f"{damaged} is corrupt" in fields["detail"]
+    assert fields["recovered_batch"] == left
+    # New writes must not be appended after the corruption: open retires the old WAL before it returns.
     write(opened, 20)
     opened.sync()
     again = crash(path)
@@ -132,7 +134,7 @@ def test_hole_before_a_record_is_truncated_only_if_unsynced(kv: RocksKv, tmp_pat
     while not 5_000 < -wal.stat().st_size % BLOCK < 15_000:  # Keeps both length varints of fill_block at two bytes.
         write(kv)
     kv.sync()
-    at, last = wal.stat().st_size, kv.last_write
+    at, last = wal.stat().st_size, kv.last_seq
     fill_block(kv, wal)
     write(kv)
     if synced:
@@ -140,7 +142,7 @@ def test_hole_before_a_record_is_truncated_only_if_unsynced(kv: RocksKv, tmp_pat
     crashed = crash(tmp_path / "kv")
     damage(wals(crashed)[-1], at, bytes(-at % BLOCK))
     if synced:
-        assert_refused(crashed, f"turn {last + 3} was synced, but only {last} is there")
+        assert_refused(crashed, f"batch {last + 3} was synced, but the store ends at batch {last}\\.")
     else:
         recovered = reopen(crashed)
         assert turns(recovered) == list(range(1, last + 1))
@@ -159,47 +161,47 @@ def test_a_tail_of_zeros_or_of_garbage_is_cut(kv: RocksKv, tmp_path: Path) -> No
         opened.close()
 
 
-# --- Damage to what was synced
+# --- Corruption of synced data
 
 
-@pytest.mark.parametrize("place", [0.1, 0.5, 0.95])
-def test_a_flipped_bit_is_refused(kv: RocksKv, tmp_path: Path, clock: Hand, place: float) -> None:
+@pytest.mark.parametrize("fraction", [0.1, 0.5, 0.95])
+def test_a_flipped_bit_is_refused(kv: RocksKv, tmp_path: Path, clock: ManualClock, fraction: float) -> None:
     synced_and_recorded(kv, clock, 40)
     size = wal_size(kv)
     write(kv, 10)
     path = crash(tmp_path / "kv")
     wal = wals(path)[-1]
-    flip(wal, int(size * place))
-    assert_refused(path, rf"{wal} is damaged .*turn 40 was synced, but only \d+ is there")
+    flip(wal, int(size * fraction))
+    assert_refused(path, rf"{wal} is corrupt .*batch 40 was synced, but the store ends at batch \d+")
 
 
-def test_a_wal_cut_below_what_was_synced_is_refused(kv: RocksKv, tmp_path: Path, clock: Hand) -> None:
+def test_a_wal_cut_below_what_was_synced_is_refused(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
     synced_and_recorded(kv, clock, 40)
     path = crash(tmp_path / "kv")
     cut(wals(path)[-1], wal_size(kv) - 1)
     assert_refused(
-        path, r"\(\*\.log; there: \d+\.log\) is missing or was cut, .*: turn 40 was synced, but only 39 is there"
+        path, r"is missing or truncated \(found: \d+\.log\), .*: batch 40 was synced, but the store ends at batch 39"
     )
 
 
-def test_a_missing_wal_is_refused(kv: RocksKv, tmp_path: Path, clock: Hand) -> None:
+def test_a_missing_wal_is_refused(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
     synced_and_recorded(kv, clock, 40)
     path = crash(tmp_path / "kv")
     wals(path)[-1].unlink()
-    assert_refused(path, "turn 40 was synced, but only 0 is there")
+    assert_refused(path, "batch 40 was synced, but the store ends at batch 0")
 
 
-def test_a_missing_database_is_refused(kv: RocksKv, tmp_path: Path, clock: Hand) -> None:
+def test_a_missing_database_is_refused(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
     synced_and_recorded(kv, clock, 40)
     path = crash(tmp_path / "kv")
     shutil.rmtree(path / "db")
-    with pytest.raises(CorruptData, match="holds no database although turn 40 was synced"):
+    with pytest.raises(CorruptData, match="contains no database although batch 40 was synced"):
         reopen(path)
     assert not (path / "db").exists()
 
 
 def test_a_database_whose_making_was_cut_short_is_made_again(tmp_path: Path) -> None:
-    """Killed between making the first column family and the second, and before any key."""
+    """The process died after creating the first column family, before the second one and before any key."""
     path = tmp_path / "kv"
     reopen(path).close()
     shutil.rmtree(path / "db")
@@ -247,7 +249,7 @@ def test_a_damaged_table_file_is_an_error_and_not_an_end(tmp_path: Path) -> None
         kv.close()
     for call, said in ((RocksKv.get, "get"), (has, "seek")):
         kv = reopen(tmp_path / "kv")
-        with pytest.raises(CorruptData, match=f"{said} failed"):  # noqa: PT012 - which of them is in the damaged block
+        with pytest.raises(CorruptData, match=f"{said} failed"):  # noqa: PT012 - any key may be in the corrupt block
             for turn in range(1, 401):
                 call(kv, DATA, name(turn))
         with pytest.raises(StorageError, match="is unusable"):
@@ -255,11 +257,11 @@ def test_a_damaged_table_file_is_an_error_and_not_an_end(tmp_path: Path) -> None
         kv.close()
 
 
-# --- Damage that RocksDB reads for ever: without find_pitfall, each of these hangs
+# --- Recyclable record types: without ``find_pitfall``, RocksDB hangs in each of these tests
 
 
 def test_endless_damage_to_the_unsynced_tail_is_cut(
-    kv: RocksKv, tmp_path: Path, clock: Hand, caplog: pytest.LogCaptureFixture
+    kv: RocksKv, tmp_path: Path, clock: ManualClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     synced_and_recorded(kv, clock, 40)
     size = wal_size(kv)
@@ -269,8 +271,8 @@ def test_endless_damage_to_the_unsynced_tail_is_cut(
     at = next(each for each in headers(wal)[60:] if each >= size)
     make_endless(wal, at)
     opened = reopen(path)
-    assert f"{wal} is damaged at byte {at}" in caplog.text
-    left = opened.last_write
+    assert [vars(record)["fields"]["detail"] for record in caplog.records] == [f"{wal} is corrupt at byte {at}"]
+    left = opened.last_seq
     assert 40 <= left < 80
     assert turns(opened) == list(range(1, left + 1))
     write(opened, 5)
@@ -278,18 +280,20 @@ def test_endless_damage_to_the_unsynced_tail_is_cut(
     opened = reopen(path)
     assert turns(opened) == list(range(1, left + 6))
     opened.close()
-    assert sorted(each.name for each in path.iterdir()) == ["db", "durable-turn", "format", "lock"]
+    assert sorted(each.name for each in path.iterdir()) == ["db", "format", "lock", "synced-batch"]
 
 
-def test_endless_damage_to_what_was_synced_is_refused(kv: RocksKv, tmp_path: Path, clock: Hand) -> None:
+def test_endless_damage_to_what_was_synced_is_refused(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
     synced_and_recorded(kv, clock, 40)
     path = crash(tmp_path / "kv")
     wal = wals(path)[-1]
     make_endless(wal, headers(wal)[20])
-    assert_refused(path, rf"{wal} is damaged at byte \d+: turn 40 was synced, but only \d+ is there")
+    assert_refused(path, rf"{wal} is corrupt at byte \d+: batch 40 was synced, but the store ends at batch \d+")
 
 
-def test_endless_damage_behind_other_damage_is_refused_or_cut_like_it(kv: RocksKv, tmp_path: Path, clock: Hand) -> None:
+def test_endless_damage_behind_other_damage_is_refused_or_cut_like_it(
+    kv: RocksKv, tmp_path: Path, clock: ManualClock
+) -> None:
     synced_and_recorded(kv, clock, 20)
     size = wal_size(kv)
     write(kv, 60)
@@ -300,11 +304,11 @@ def test_endless_damage_behind_other_damage_is_refused_or_cut_like_it(kv: RocksK
         make_endless(wal, headers(wal)[-5])
         if kept:
             opened = reopen(path)
-            assert turns(opened) == list(range(1, opened.last_write + 1))
-            assert 20 <= opened.last_write < 25
+            assert turns(opened) == list(range(1, opened.last_seq + 1))
+            assert 20 <= opened.last_seq < 25
             opened.close()
         else:
-            assert_refused(path, rf"{wal} is damaged at byte \d+: turn 20 was synced")
+            assert_refused(path, rf"{wal} is corrupt at byte \d+: batch 20 was synced")
 
 
 def test_endless_damage_to_a_manifest_is_refused(kv: RocksKv, tmp_path: Path) -> None:
@@ -312,11 +316,11 @@ def test_endless_damage_to_a_manifest_is_refused(kv: RocksKv, tmp_path: Path) ->
     path = crash(tmp_path / "kv")
     manifest = next((path / "db").glob("MANIFEST-*"))
     make_endless(manifest, headers(manifest)[1])
-    assert_refused(path, rf"{manifest} is damaged at byte \d+")
+    assert_refused(path, rf"{manifest} is corrupt at byte \d+")
 
 
 def test_a_sound_file_has_no_endless_damage(kv: RocksKv, tmp_path: Path) -> None:
-    """Records that fill a block to its last bytes, and those that go over many."""
+    """Covers records that end at the last bytes of a block and records that span several blocks."""
     for length in (1, 7, 100, 32_000, 32_768, 100_000, 300_000):
         for off in range(12):
             batch = WriteBatch()
@@ -326,17 +330,17 @@ def test_a_sound_file_has_no_endless_damage(kv: RocksKv, tmp_path: Path) -> None
     assert wal.stat().st_size > 5 * MIB
     assert find_pitfall(wal) is None
     content = wal.read_bytes()
-    assert {content[at + 6] for at in headers(wal)} == {1, 2, 3, 4}, "whole, first, middle and last"
+    assert {content[at + 6] for at in headers(wal)} == {1, 2, 3, 4}, "expected full, first, middle and last records"
 
 
 # --- Two live WAL files
 
 
 @pytest.fixture
-def two(kv: RocksKv, tmp_path: Path) -> tuple[Path, int]:
-    """A crash with turns 1 to 100 in one WAL and 101 to 200 in the next, both live, and nothing on record.
+def two_wals(kv: RocksKv, tmp_path: Path) -> tuple[Path, int]:
+    """A crash image with batches 1 to 100 in one live WAL and 101 to 200 in the next, and a persisted sequence of 0.
 
-    The old one stays as long as one family's memtable is not yet in a table file: here, only LOG was flushed.
+    A WAL stays live until every column family is flushed. Only LOG is flushed here.
     """
     write(kv, 100)
     kv.sync()
@@ -344,61 +348,61 @@ def two(kv: RocksKv, tmp_path: Path) -> tuple[Path, int]:
     write(kv, 100)
     path = crash(tmp_path / "kv")
     assert len(wals(path)) == 2
-    assert DurableTurn.open(path / "durable-turn", path).turn == 0
+    assert DurableTurn.open(path / "synced-batch", path).turn == 0
     return path, wals(path)[0].stat().st_size
 
 
-def test_two_live_wals_are_read_in_turn(two: tuple[Path, int]) -> None:
-    opened = reopen(two[0])
+def test_two_live_wals_are_read_in_turn(two_wals: tuple[Path, int]) -> None:
+    opened = reopen(two_wals[0])
     assert turns(opened) == list(range(1, 201))
     opened.close()
 
 
 @pytest.mark.parametrize("lost", [1, 20_000, 100_000, None])
-def test_a_loss_in_the_middle_is_refused(two: tuple[Path, int], lost: int | None) -> None:
-    """The old WAL lost its end, the new one did not: RocksDB opens, and has a hole (100 turns when all is lost)."""
-    path, size = two
+def test_a_loss_in_the_middle_is_refused(two_wals: tuple[Path, int], lost: int | None) -> None:
+    """Only the older WAL loses data. RocksDB opens it and leaves a gap, of 100 batches if the file is missing."""
+    path, size = two_wals
     if lost is None:
         wals(path)[0].unlink()
     else:
         cut(wals(path)[0], size - lost)
-    assert_refused(path, "lost writes in the middle")
+    assert_refused(path, "has a gap in its writes")
 
 
-def test_damage_to_the_first_of_two_wals_is_refused_once_on_record(two: tuple[Path, int]) -> None:
-    path, size = two
-    record = DurableTurn.open(path / "durable-turn", path)
-    record.record(100)  # as flush() does before it switches
+def test_damage_to_the_first_of_two_wals_is_refused_once_on_record(two_wals: tuple[Path, int]) -> None:
+    path, size = two_wals
+    record = DurableTurn.open(path / "synced-batch", path)
+    record.record(100)  # flush() does this before it switches the WAL.
     record.close()
     old = wals(path)[0]
     flip(old, size - 10)
-    assert_refused(path, rf"{old} or .* is damaged \(.*SST file is ahead of WALs")
+    assert_refused(path, rf"{old} or .* is corrupt \(.*SST file is ahead of WALs")
 
 
-def test_endless_damage_to_the_first_of_two_wals_is_refused(two: tuple[Path, int]) -> None:
-    old = wals(two[0])[0]
+def test_endless_damage_to_the_first_of_two_wals_is_refused(two_wals: tuple[Path, int]) -> None:
+    old = wals(two_wals[0])[0]
     make_endless(old, headers(old)[-1])
-    assert_refused(two[0], rf"{old} is damaged at byte \d+, and it is not the newest")
+    assert_refused(two_wals[0], rf"{old} is corrupt at byte \d+ and is not the newest WAL")
 
 
-def test_a_zero_page_in_the_second_of_two_wals_is_cut(two: tuple[Path, int]) -> None:
-    path, _ = two
+def test_a_zero_page_in_the_second_of_two_wals_is_cut(two_wals: tuple[Path, int]) -> None:
+    path, _ = two_wals
     zero_page_after(wals(path)[1], 3 * PAGE)
     opened = reopen(path)
-    assert 100 < opened.last_write < 200
-    assert turns(opened) == list(range(1, opened.last_write + 1))
+    assert 100 < opened.last_seq < 200
+    assert turns(opened) == list(range(1, opened.last_seq + 1))
     opened.close()
 
 
 def test_flush_puts_all_before_it_on_record(kv: RocksKv, tmp_path: Path) -> None:
     write(kv, 5)
-    kv.flush()  # the clock stands still, and nobody called sync
+    kv.flush()  # The clock has not advanced, and sync() was never called.
     assert kv.sync_count == 1
-    assert DurableTurn.open(tmp_path / "kv" / "durable-turn", tmp_path).turn == 5
+    assert DurableTurn.open(tmp_path / "kv" / "synced-batch", tmp_path).turn == 5
 
 
 @pytest.mark.parametrize("content", [b"", bytes(8192), b"x" * 8192])
 def test_a_file_without_a_sound_record_is_refused(tmp_path: Path, content: bytes) -> None:
     reopen(tmp_path).close()
-    (tmp_path / "durable-turn").write_bytes(content)
-    assert_refused(tmp_path, "durable-turn is damaged: none of its two records is sound")
+    (tmp_path / "synced-batch").write_bytes(content)
+    assert_refused(tmp_path, "synced-batch is corrupt: both of its records are invalid")

@@ -1,4 +1,4 @@
-"""What RocksDB takes of the disk, in a store: when it may rewrite files, and when the ballast gives."""
+"""Disk space handling in an open store: pausing compactions, releasing the ballast and background errors."""
 
 import errno
 import os
@@ -14,17 +14,17 @@ from durable_streams_cluster.storage.kv import Space, WriteBatch
 from durable_streams_cluster.storage.rocksdb import disk_guard, store
 from durable_streams_cluster.storage.rocksdb.open import open_checked
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from tests.cluster.storage.crashes import DATA, Hand, crash, turns, wal_size, write, written_out
+from tests.cluster.storage.crashes import DATA, ManualClock, crash, turns, wal_size, write, written_out
 
 GIB = 1024 * MIB
 
-# --- A store on a disk that has as much room as the test says
+# --- A store on a fake disk whose free space the test controls
 
 PLAN = DiskPlan(reserve=8 * MIB, flush_bytes=MIB, inflight_bytes=MIB, ballast=20 * MIB)
 
 
 class Disk:
-    """Free bytes, moved by hand."""
+    """A fake disk whose free space the test sets."""
 
     def __init__(self, free: int) -> None:
         self.free = free
@@ -35,7 +35,7 @@ class Disk:
 
 def opened(path: Path, disk: Disk) -> RocksKv:
     return RocksKv.open(
-        path, memory_budget=16 * MIB, flush_bytes=PLAN.flush_bytes, clock=Hand(), plan=PLAN, measure=disk.measure
+        path, memory_budget=16 * MIB, flush_bytes=PLAN.flush_bytes, clock=ManualClock(), plan=PLAN, measure=disk.measure
     )
 
 
@@ -48,7 +48,7 @@ def test_the_ballast_is_made_when_it_does_not_touch_the_reserve(tmp_path: Path) 
     disk = Disk(29 * MIB)
     kv = opened(tmp_path, disk)
     assert ballast_of(tmp_path) == 0
-    assert kv.tend() == Space(29 * MIB, GIB, 28 * MIB, 0, 4 * MIB), "the room it should have is not for appends"
+    assert kv.tend() == Space(29 * MIB, GIB, 28 * MIB, 0, 4 * MIB), "the reserve includes the missing ballast"
     disk.free = 30 * MIB
     assert kv.tend() == Space(30 * MIB, GIB, 8 * MIB, 0, 4 * MIB)
     assert ballast_of(tmp_path) == 20 * MIB
@@ -76,7 +76,7 @@ def test_a_full_disk_gets_of_the_ballast_what_opening_takes(tmp_path: Path) -> N
 def test_a_quota_that_is_used_up_gets_of_the_ballast_what_opening_takes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The room that a file system tells of does not have it."""
+    """The free space that the file system reports does not reflect quotas."""
     disk = Disk(GIB)
     kv = opened(tmp_path, disk)
     write(kv, 100)
@@ -123,7 +123,7 @@ def test_files_are_rewritten_only_with_room_for_it(tmp_path: Path, caplog: pytes
     kv = opened(tmp_path, disk)
 
     def state() -> str:
-        """Of DATA, LOG and the family of turns, in the order in which RocksDB writes them down."""
+        """Return ``disable_auto_compactions`` of the default, LOG and DATA column families, from the OPTIONS file."""
         kv.tend()
         options = max((tmp_path / "db").glob("OPTIONS-*")).read_text()
         return " ".join(re.findall("disable_auto_compactions=(true|false)", options))
@@ -136,7 +136,7 @@ def test_files_are_rewritten_only_with_room_for_it(tmp_path: Path, caplog: pytes
     kv.flush()
     written_out(kv)
     assert state() == "false true true"
-    assert "gives no room back until there is more" in caplog.text
+    assert "low disk space; pausing compactions" in caplog.text
     assert not kv.reclaim_due()
     disk.free = GIB
     assert state() == "false false false"
@@ -152,16 +152,16 @@ def test_the_ballast_gives_room_for_deleted_data(tmp_path: Path, monkeypatch: py
     disk.free = MIB // 2
     for _ in range(3):
         kv.tend()
-        assert ballast_of(tmp_path) == 20 * MIB, "nothing is deleted"
+        assert ballast_of(tmp_path) == 20 * MIB, "there is no deleted data"
     batch = WriteBatch()
     batch.delete_range(DATA, b"a", b"b", frees=MIB)
     kv.write(batch)
     for free in (8 * MIB, 4 * MIB, MIB // 2):
         disk.free = free
         kv.tend()
-        assert ballast_of(tmp_path) == 20 * MIB, "something else eats up the disk"
+        assert ballast_of(tmp_path) == 20 * MIB, "another process is filling the disk"
     for _ in range(5):
-        assert ballast_of(tmp_path) == 20 * MIB, "maybe it is not done"
+        assert ballast_of(tmp_path) == 20 * MIB, "free space has not been stable for long enough"
         kv.tend()
     given = 20 * MIB - ballast_of(tmp_path)
     assert MIB <= given <= 4 * MIB
@@ -221,7 +221,7 @@ def test_the_ballast_keeps_what_the_next_open_takes(tmp_path: Path) -> None:
 
 
 def failing_rewrite(kv: RocksKv, monkeypatch: pytest.MonkeyPatch, *reasons: str) -> None:
-    """RocksDB counts failures, and the diary tells of them."""
+    """Simulate failed background jobs: append them to the info log and raise RocksDB's error count."""
     line = "Waiting after background {} error: {}, Accumulated background error counts: {}\n"
     with (kv._room._path / "LOG").open("a") as log:
         for number, reason in enumerate(reasons, kv._room._errors + 1):
@@ -245,7 +245,8 @@ def test_a_rewrite_that_lacked_room_is_tried_later(
         for _ in range(9):
             kv.tend()
             assert not kv._room.compacting
-        assert "rewriting files lacked room, and is tried again later: IO error: No space left" in caplog.text
+        assert caplog.records[-2].message == "compaction ran out of disk space; will retry"
+        assert vars(caplog.records[-2])["fields"]["error"].startswith("IO error: No space left")
         kv.tend()
         assert kv._room.compacting
         assert not kv._room.lacked()
@@ -276,7 +277,7 @@ def test_other_failures_in_the_background_end_the_store(
 def test_a_rewrite_that_was_not_begun_for_lack_of_room_is_no_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """RocksDB counts it behind one that did fail; three nodes on one disk that ran full all ended by it."""
+    """RocksDB counts deferred compactions as errors. Regression: this stopped three nodes that shared a full disk."""
     kv = opened(tmp_path, Disk(GIB))
     for reasons in ([SHORT], [PUT_OFF], [PUT_OFF, PUT_OFF]):
         failing_rewrite(kv, monkeypatch, *reasons)
@@ -294,7 +295,7 @@ def test_a_rewrite_that_was_not_begun_for_lack_of_room_is_no_failure(
 
 
 def test_a_second_rewrite_that_lacks_room_ends_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """RocksDB, when it found room again, would write memtables out by itself, and switch its WAL unsynced."""
+    """Once space is available again, RocksDB would flush on its own and switch the WAL without syncing it."""
     kv = opened(tmp_path, Disk(GIB))
     failing_rewrite(kv, monkeypatch, SHORT)
     kv.tend()
@@ -312,12 +313,12 @@ def test_a_failure_may_be_in_the_diary_only_at_the_next_look(tmp_path: Path, mon
     with pytest.raises(StorageError, match=r"flush failed in .*000031.sst"):
         kv.tend()
     kv.close()
-    for count, told in enumerate(((), (PUT_OFF,)), 1):  # never in it, or one of two
+    for count, told in enumerate(((), (PUT_OFF,)), 1):  # The only error, or one of two, is never logged.
         kv = opened(tmp_path, Disk(GIB))
         failing_rewrite(kv, monkeypatch, *told)
         monkeypatch.setattr(kv._room, "_failures", lambda count=count: count)
         kv.tend()
-        with pytest.raises(StorageError, match="LOG may say how"):
+        with pytest.raises(StorageError, match="LOG for details"):
             kv.tend()
         kv.close()
 
@@ -356,7 +357,7 @@ def test_little_room_makes_flushes_early(tmp_path: Path) -> None:
 
 
 def test_deletions_are_not_written_out_early_when_nothing_can_be_rewritten(tmp_path: Path) -> None:
-    disk, clock = Disk(GIB), Hand()
+    disk, clock = Disk(GIB), ManualClock()
     kv = RocksKv.open(tmp_path, memory_budget=16 * MIB, flush_bytes=MIB, clock=clock, plan=PLAN, measure=disk.measure)
     batch = WriteBatch()
     batch.delete_range(DATA, b"a", b"b", frees=MIB)
@@ -396,7 +397,7 @@ def test_a_disk_that_cannot_be_looked_at_ends_the_store(tmp_path: Path) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
     kv._room._share = kv._room._share._replace(measure=fail)  # type: ignore[union-attr]
-    with pytest.raises(StorageError, match=r"a look at the disk failed in .*Input/output error"):
+    with pytest.raises(StorageError, match=r"disk check failed in .*Input/output error"):
         kv.tend()
     with pytest.raises(StorageError, match="is unusable"):
         kv.get(DATA, b"k")
@@ -404,7 +405,7 @@ def test_a_disk_that_cannot_be_looked_at_ends_the_store(tmp_path: Path) -> None:
 
 
 def test_a_full_disk_does_not_keep_the_lock_from_being_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The process's id in it is for people."""
+    """The PID in the lock file is only informational."""
     opened(tmp_path, Disk(GIB)).close()
     pwrite = os.pwrite
 

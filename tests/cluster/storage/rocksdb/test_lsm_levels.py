@@ -1,4 +1,4 @@
-"""RocksDB's levels under a flood of writes: what is rewritten first, and when flushes pause."""
+"""LSM levels under heavy writes: compaction order and flush pacing."""
 
 from pathlib import Path
 from random import Random
@@ -9,7 +9,7 @@ import pytest
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.storage.rocksdb.lsm_levels import Levels, largest_rewrite, level_sizes, read_sizes
-from tests.cluster.storage.crashes import DATA, Hand, reopen, write, written_out
+from tests.cluster.storage.crashes import DATA, ManualClock, reopen, write, written_out
 from tests.support.server_process import until
 
 TRIGGER = "level0_file_num_compaction_trigger"
@@ -17,7 +17,7 @@ MANY = 500_000
 
 
 class Family:
-    """What ``Levels`` asks of RocksDB."""
+    """A fake of the column family methods that ``Levels`` uses."""
 
     def __init__(self) -> None:
         self.files = 0
@@ -35,13 +35,13 @@ class Family:
 
 
 def listed(sizes: dict[int, int]) -> str:
-    """As RocksDB lists them; in MiB."""
+    """Format level sizes, given in MiB, like ``rocksdb.levelstats``."""
     rows = (f"  {each}        {int(each in sizes)}      {sizes.get(each, 0)}\n" for each in range(7))
     return "Level Files Size(MB)\n--------------------\n" + "".join(rows)
 
 
 @pytest.mark.parametrize(
-    ("sizes", "most"),
+    ("sizes", "expected_mib"),
     [
         ({}, 0),
         ({0: 5}, 6),
@@ -52,8 +52,8 @@ def listed(sizes: dict[int, int]) -> str:
         ({5: 7, 6: 8}, 15),
     ],
 )
-def test_the_largest_rewrite(sizes: dict[int, int], most: int) -> None:
-    assert largest_rewrite(read_sizes(listed(sizes)), 4 * MIB) == most * MIB
+def test_the_largest_rewrite(sizes: dict[int, int], expected_mib: int) -> None:
+    assert largest_rewrite(read_sizes(listed(sizes)), 4 * MIB) == expected_mib * MIB
 
 
 def test_level_0_waits_while_the_level_below_it_is_too_large() -> None:
@@ -78,11 +78,11 @@ def test_flushes_pause_the_longer_the_more_files_wait_in_level_0() -> None:
     data.files = 50
     assert levels.pause_ms((True, True)) is None
     log.files = 0
-    assert levels.pause_ms((True, False)) == 0, "nothing will make them fewer, and RocksDB does not wait for that"
+    assert levels.pause_ms((True, False)) == 0, "a column family with paused compactions must not delay flushes"
 
 
 def test_a_store_is_not_due_before_its_pause_is_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = Hand()
+    clock = ManualClock()
     kv = reopen(tmp_path, clock, flush_bytes=1000)
     monkeypatch.setattr(Levels, "pause_ms", lambda *_: 500)
     write(kv)
@@ -106,11 +106,11 @@ def test_small_flushes_beside_a_large_base_never_end_all_flushing(tmp_path: Path
     kv.write(batch)
     kv.flush()
     data = kv._families[DATA]
-    until(lambda: any(level_sizes(data)) and 0 not in level_sizes(data), "no base was made")
+    until(lambda: any(level_sizes(data)) and 0 not in level_sizes(data), "level 0 was not compacted")
     kv.tend()
     assert kv._levels._trigger > 4
     for _ in range(50):
-        until(lambda: kv._levels.pause_ms(kv._room.rewritten) is not None, "nothing is flushed any more")
+        until(lambda: kv._levels.pause_ms(kv._room.rewritten) is not None, "flushes stopped")
         write(kv)
         kv.flush()
         written_out(kv)
@@ -118,7 +118,7 @@ def test_small_flushes_beside_a_large_base_never_end_all_flushing(tmp_path: Path
 
 
 def test_a_small_cache_is_enough_to_know_what_is_not_there(tmp_path: Path) -> None:
-    """Filters of a table of many small keys are larger than a part of the cache: read whole, they would not stay."""
+    """Unpartitioned, the filter of an SST file with many small keys would exceed a cache shard and be reread."""
     kv = reopen(tmp_path, flush_bytes=64 * MIB)
     try:
         for first in range(0, MANY, 50_000):
@@ -130,7 +130,8 @@ def test_a_small_cache_is_enough_to_know_what_is_not_there(tmp_path: Path) -> No
         kv._families[DATA].compact_range(None, None)
     finally:
         kv.close()
-    kv = reopen(tmp_path)  # Of a table that was in level 0, the filter stays whatever its size.
+    # Reopen, because the filter of a file that was in level 0 stays pinned regardless of its size.
+    kv = reopen(tmp_path)
     try:
         begun = _read_bytes()
         assert not any(kv.get(DATA, b"%08d" % (2 * number + 1)) for number in range(0, MANY, MANY // 1000))
@@ -140,5 +141,5 @@ def test_a_small_cache_is_enough_to_know_what_is_not_there(tmp_path: Path) -> No
 
 
 def _read_bytes() -> int:
-    """That this process asked the system for."""
+    """Return the number of bytes that this process has requested in read system calls."""
     return int(Path("/proc/self/io").read_text().split()[1])

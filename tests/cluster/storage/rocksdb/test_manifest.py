@@ -1,4 +1,4 @@
-"""Damage to a MANIFEST: what a power cut leaves at its unsynced end is cut, and nothing is ever lost by that."""
+"""MANIFEST corruption: an unsynced tail left by a power loss is truncated, and no data is lost as a result."""
 
 import random
 from pathlib import Path
@@ -9,7 +9,18 @@ from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.storage.rocksdb.wal_recovery import BLOCK, find_damage
-from tests.cluster.storage.crashes import DATA, Hand, assert_refused, crash, flip, headers, reopen, turns, wals, write
+from tests.cluster.storage.crashes import (
+    DATA,
+    ManualClock,
+    assert_refused,
+    crash,
+    flip,
+    headers,
+    reopen,
+    turns,
+    wals,
+    write,
+)
 
 
 def manifest(path: Path) -> Path:
@@ -17,7 +28,7 @@ def manifest(path: Path) -> Path:
 
 
 def flushed(kv: RocksKv) -> None:
-    """Everything is in table files, and the WALs before are gone."""
+    """Flush all data to SST files and wait, which makes the earlier WALs obsolete."""
     kv.sync()
     kv.flush()
     for family in (*kv._families, kv._database):
@@ -25,8 +36,8 @@ def flushed(kv: RocksKv) -> None:
 
 
 @pytest.fixture
-def used(kv: RocksKv, tmp_path: Path) -> Path:
-    """A crash after two flushes, with a few turns in the WAL behind them."""
+def crash_image(kv: RocksKv, tmp_path: Path) -> Path:
+    """A crash image taken after two flushes and five more batches."""
     for _ in range(2):
         write(kv, 70)
         flushed(kv)
@@ -38,48 +49,48 @@ def used(kv: RocksKv, tmp_path: Path) -> Path:
 TAILS = {
     "garbage": random.Random(1).randbytes(300),
     "zeros": bytes(300),
-    "the first page only": b"\x11\x22\x33\x44\x10\x00\x01" + bytes(300),
-    "what RocksDB would read for ever": bytes(6) + b"\x05" + bytes(300),
-    "a torn end": bytes(4) + b"\xff\x00\x01torn",
+    "first page only": b"\x11\x22\x33\x44\x10\x00\x01" + bytes(300),
+    "recyclable record": bytes(6) + b"\x05" + bytes(300),
+    "torn record": bytes(4) + b"\xff\x00\x01torn",
 }
 
 
 @pytest.mark.parametrize("tail", TAILS)
-def test_an_unsynced_end_is_cut(used: Path, tail: str) -> None:
-    with manifest(used).open("ab") as file:
+def test_an_unsynced_end_is_cut(crash_image: Path, tail: str) -> None:
+    with manifest(crash_image).open("ab") as file:
         file.write(TAILS[tail])
-    kv = reopen(used)
+    kv = reopen(crash_image)
     assert turns(kv) == list(range(1, 146))
     write(kv, 5)
     kv.close()
-    kv = reopen(used)
+    kv = reopen(crash_image)
     assert turns(kv) == list(range(1, 151))
     kv.close()
-    assert sorted(each.name for each in used.iterdir()) == ["db", "durable-turn", "format", "lock"]
+    assert sorted(each.name for each in crash_image.iterdir()) == ["db", "format", "lock", "synced-batch"]
 
 
-def test_an_unsynced_hole_before_a_whole_record_is_cut(used: Path) -> None:
-    """RocksDB would step over it."""
-    content = manifest(used).read_bytes()
-    last = content[headers(manifest(used))[-1] :]
-    manifest(used).write_bytes(content + bytes(-len(content) % BLOCK) + last)
-    kv = reopen(used)
+def test_an_unsynced_hole_before_a_whole_record_is_cut(crash_image: Path) -> None:
+    """RocksDB would silently skip the hole."""
+    content = manifest(crash_image).read_bytes()
+    last = content[headers(manifest(crash_image))[-1] :]
+    manifest(crash_image).write_bytes(content + bytes(-len(content) % BLOCK) + last)
+    kv = reopen(crash_image)
     assert turns(kv) == list(range(1, 146))
     kv.close()
 
 
-def test_a_flipped_bit_anywhere_loses_nothing(used: Path, tmp_path: Path) -> None:
-    """It is refused, the file named and nothing changed, or everything is there without the damaged record."""
-    file = manifest(used)
+def test_a_flipped_bit_anywhere_loses_nothing(crash_image: Path, tmp_path: Path) -> None:
+    """Either the open fails, names the file and changes nothing, or all data is recovered without the record."""
+    file = manifest(crash_image)
     refused = []
     for at in (*headers(file), *range(3, file.stat().st_size, 41)):
-        path = crash(used)
+        path = crash(crash_image)
         flip(manifest(path), at)
         try:
             kv = reopen(path)
         except CorruptData as error:
             refused.append(str(error))
-            assert_refused(path, f"{manifest(path)} is damaged")
+            assert_refused(path, f"{manifest(path)} is corrupt")
             continue
         try:
             assert turns(kv) == list(range(1, 146)), at
@@ -88,32 +99,32 @@ def test_a_flipped_bit_anywhere_loses_nothing(used: Path, tmp_path: Path) -> Non
     assert len(refused) > 20
 
 
-def test_the_end_of_a_flush_is_missed_when_it_was_synced(used: Path) -> None:
-    """The last flush is in the MANIFEST only: its WAL is gone, and what is on record says so.
+def test_the_end_of_a_flush_is_missed_when_it_was_synced(crash_image: Path) -> None:
+    """The WAL of the last flush is deleted, so the synced-batch file reveals the loss of its MANIFEST records.
 
-    Three column families are flushed, with a record each and one behind it that says which WALs are out of use.
+    The flush writes one record for each of the three column families, each followed by one for the obsolete WALs.
     """
-    for header in headers(manifest(used))[-6:-1]:
-        path = crash(used)
+    for header in headers(manifest(crash_image))[-6:-1]:
+        path = crash(crash_image)
         flip(manifest(path), header + 8)
         assert_refused(path, f"{manifest(path).name}")
 
 
-def test_both_ends_may_be_damaged(used: Path) -> None:
-    kv = reopen(used)
+def test_both_ends_may_be_damaged(crash_image: Path) -> None:
+    kv = reopen(crash_image)
     write(kv, 5)
-    path = crash(used)
+    path = crash(crash_image)
     kv.close()
     for file in (manifest(path), wals(path)[-1]):
         with file.open("ab") as end:
-            end.write(TAILS["garbage"] + TAILS["what RocksDB would read for ever"])
+            end.write(TAILS["garbage"] + TAILS["recyclable record"])
     kv = reopen(path)
     assert turns(kv) == list(range(1, 151))
     kv.close()
 
 
 def test_damage_is_found_where_it_is(kv: RocksKv, tmp_path: Path) -> None:
-    """In records that fill a block to its last bytes, and in those that go over many; a WAL is written alike."""
+    """Covers records that end at a block boundary and records that span blocks. A WAL has the MANIFEST's format."""
     for length in (1, 7, 100, 32_000, 32_768, 100_000):
         for off in range(6):
             batch = WriteBatch()
@@ -135,11 +146,11 @@ def test_damage_is_found_where_it_is(kv: RocksKv, tmp_path: Path) -> None:
         found = find_damage(wal)
         flip(wal, place)
         assert found is not None
-        assert begun <= found <= at + 7, f"a bit at {place} was found at {found}, its record begins at {begun}"
+        assert begun <= found <= at + 7, f"bit flip at {place} reported at {found}; its record starts at {begun}"
 
 
 def test_a_torn_end_is_no_damage_unless_refused(tmp_path: Path) -> None:
-    kv = RocksKv.open(tmp_path / "kv", memory_budget=1 << 24, clock=Hand())
+    kv = RocksKv.open(tmp_path / "kv", memory_budget=1 << 24, clock=ManualClock())
     write(kv, 3)
     kv.close()
     file = manifest(tmp_path / "kv")

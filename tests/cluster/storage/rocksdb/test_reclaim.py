@@ -1,4 +1,4 @@
-"""Which deleted ranges give their room on disk back, and when."""
+"""The reclaim policy: selection of deleted ranges for compaction, and its timing."""
 
 from collections import deque
 from collections.abc import Iterator
@@ -31,7 +31,7 @@ from durable_streams_cluster.storage.rocksdb.reclaim import (
     thinned,
 )
 
-# --- What is worth it
+# --- Selection
 
 
 def test_a_range_is_worth_it_when_a_fifth_of_its_files_is_dead() -> None:
@@ -69,7 +69,7 @@ def test_the_last_key_before_an_end() -> None:
     for end in (b"S\0\1", b"S\1\0", b"S\1\0\0", bytes(range(1, 25))):
         number = int.from_bytes(end, "big")
         assert (number - 1).to_bytes(len(end), "big") < last_before(end) < end
-    assert last_before(b"\0") == b"\0", "nothing of ours is before"
+    assert last_before(b"\0") == b"\0", "no key of the schema is smaller"
 
 
 def test_a_mark_comes_back() -> None:
@@ -79,7 +79,7 @@ def test_a_mark_comes_back() -> None:
         read_mark(mark_key(dead), mark_value(dead)[:7])
 
 
-# --- When
+# --- Timing
 
 
 def test_a_deletion_waits_for_a_flush_then_for_a_look() -> None:
@@ -87,7 +87,7 @@ def test_a_deletion_waits_for_a_flush_then_for_a_look() -> None:
     dead = Range(b"a", b"b", 1)
     assert not waiting.due(10**9)
     waiting.written([dead], [], 1_000)
-    assert not waiting.due(10**9), "a memtable knows it"
+    assert not waiting.due(10**9), "the deletion is still in the memtable"
     assert not waiting.needs_flush(1_000 + PATIENCE_MS - 1)
     assert waiting.needs_flush(1_000 + PATIENCE_MS)
     waiting.flushed()
@@ -114,7 +114,7 @@ def test_much_is_flushed_at_once() -> None:
 
 
 def test_a_full_disk_is_not_worn_out_by_somebody_who_deletes_a_little() -> None:
-    """Each second a range of a kilobyte in a file of its own: what is rewritten for that is bounded."""
+    """A client deletes 1 kB per second, each time in a different SST file."""
     table = 10 * MIB
     files = [File(6, table, b"%04d" % number, b"%04dz" % number) for number in range(1000)]
     waiting = Waiting([], 0)
@@ -137,9 +137,9 @@ def test_on_a_full_disk_what_frees_most_comes_first() -> None:
     ranges = [Range(b"%d" % number, b"%dx" % number, number * 1000) for number in range(6)]
     assert choose(ranges, files) == []
     assert choose(ranges, files, 64 * MIB) == ranges[3:]
-    assert choose(ranges, files, 1) == [ranges[5]], "one in any case"
+    assert choose(ranges, files, 1) == [ranges[5]], "at least one range is selected"
     more = Range(b"5y", b"5z", 1)
-    assert choose([*ranges, more], files, 21 * MIB) == [ranges[5], more], "it lies in a file that is rewritten"
+    assert choose([*ranges, more], files, 21 * MIB) == [ranges[5], more], "its file is compacted anyway"
 
 
 def test_on_a_full_disk_deletions_do_not_wait_long() -> None:
@@ -168,13 +168,13 @@ def test_the_record_is_corrected_a_part_at_a_time_and_by_writes_that_took_place(
     gone = [Correction(dead, stays=False) for dead in ranges]
     waiting.ended(ranges, done=True)
     assert waiting.corrections() == gone[:CORRECTED]
-    assert waiting.corrections() == gone[:CORRECTED], "the write was refused"
+    assert waiting.corrections() == gone[:CORRECTED], "updates stay queued until a write succeeds"
     waiting.written([], gone[:CORRECTED], 0)
     assert waiting.corrections() == gone[CORRECTED:]
 
 
 def test_of_many_ranges_some_stand_for_all() -> None:
-    """Of a million small streams that were deleted, each used to be kept in memory."""
+    """Regression: after a million small streams were deleted, every range was kept in memory."""
     ranges = [Range(b"%06d" % number, b"%06dx" % number, number + 1) for number in range(4 * MOST + 3)]
     left, corrections = thinned(ranges)
     assert MOST / 2 <= len(left) <= MOST
@@ -201,10 +201,10 @@ def test_what_waits_is_thinned_at_a_look_and_at_a_start() -> None:
 
 
 def test_more_may_be_reclaimed_while_a_write_looks_at_the_record() -> None:
-    """An hour of load ended a node by this: threads change between any two steps."""
+    """Regression: this race between the writer and the reclaim thread crashed a node after an hour of load."""
 
     class Shared(deque[Correction]):
-        """At each step of whoever looks, the other thread adds one."""
+        """A deque that simulates a concurrent append during every read."""
 
         def __len__(self) -> int:
             self.append(first)

@@ -1,6 +1,6 @@
-"""Streams that are made, forked, trimmed, compacted and dropped by chance: no deleted range is ever touched again.
+"""Randomized create, fork, trim, compact and delete commands never touch a reclaimable range again.
 
-That is what lets RocksDB rewrite such a range beside everything else: it never switches its WAL by itself then.
+This invariant lets RocksDB compact such a range concurrently with writes without switching the WAL on its own.
 """
 
 import os
@@ -24,7 +24,7 @@ TURNS = 400
 
 
 class Untouched:
-    """The ranges that are given back, and whether a batch touches one of them."""
+    """A checker that tracks reclaimable ranges and asserts that no later batch touches them."""
 
     def __init__(self) -> None:
         self.ranges: list[tuple[bytes, bytes]] = []
@@ -44,7 +44,7 @@ class Untouched:
 
 
 class Chance:
-    """Commands by chance."""
+    """A generator of random commands."""
 
     def __init__(self, seed: int, store: StreamStore) -> None:
         self.random = random.Random(seed)
@@ -74,18 +74,19 @@ class Chance:
         return c.Delete(path)
 
 
-@pytest.mark.parametrize("number", range(3))
+@pytest.mark.parametrize("rng_seed", range(3))
 def test_what_is_given_back_is_never_touched_again(
-    kv: RocksKv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
+    kv: RocksKv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rng_seed: int
 ) -> None:
     monkeypatch.setattr(reclaim, "DEAD_SHARE", 0.0)
     monkeypatch.setattr(reclaim, "LATER_MS", 0)
     monkeypatch.setattr(stream_store, "FEW_KEYS", 4)
     monkeypatch.setattr(stream_store, "FEW_BYTES", 300)
     monkeypatch.setattr(stream_store, "WORTH_A_MARK", 5)
-    monkeypatch.setattr(keys, "slot_of", lambda path: len(path) % 2)  # neighbours, all of them
+    # Use only two slots, so that the streams' keys are adjacent.
+    monkeypatch.setattr(keys, "slot_of", lambda path: len(path) % 2)
     store = StreamStore(kv)
-    chance, untouched = Chance(number, store), Untouched()
+    chance, untouched = Chance(rng_seed, store), Untouched()
     reclaims, wal = 0, wals(tmp_path / "kv")[-1]
     for turn in range(1, TURNS + 1):
         batch = WriteBatch()
@@ -105,7 +106,7 @@ def test_what_is_given_back_is_never_touched_again(
         if chance.random.random() < 0.3:
             reclaims += bool(kv._waiting.ready())
             kv.reclaim()
-            assert wals(tmp_path / "kv")[-1] == wal, f"RocksDB switched its WAL by itself in turn {turn}"
+            assert wals(tmp_path / "kv")[-1] == wal, f"RocksDB switched the WAL on its own at batch {turn}"
     assert reclaims > 10
     assert len(untouched.ranges) > 20
     fresh = StreamReader(kv)
@@ -114,4 +115,4 @@ def test_what_is_given_back_is_never_touched_again(
         if ref is not None and (meta := fresh.meta(ref)) is not None and not meta.deleted:
             bodies = [record.body for record in read.records(fresh, ref, meta, meta.head)]
             whole = meta.tail - meta.head
-            assert sum(map(len, bodies)) == whole or read.compacted(fresh, ref, meta), "what is kept is there"
+            assert sum(map(len, bodies)) == whole or read.compacted(fresh, ref, meta), "retained data is missing"

@@ -1,4 +1,4 @@
-"""Deleted ranges give their room on disk back, and never behind the driver's back."""
+"""Reclaiming deleted ranges frees disk space and never makes RocksDB switch the WAL on its own."""
 
 import contextlib
 import os
@@ -8,15 +8,16 @@ from pathlib import Path
 import pytest
 
 from durable_streams_cluster.storage.kv import WriteBatch
+from durable_streams_cluster.storage.rocksdb import reclaim
 from durable_streams_cluster.storage.rocksdb.reclaim import PATIENCE_MS, Range, Waiting
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from tests.cluster.storage.crashes import DATA, Hand, crash, reopen, wals
+from tests.cluster.storage.crashes import DATA, ManualClock, crash, reopen, wals
 
 KIB = 1024
 
 
 def filled(kv: RocksKv, streams: int = 4, each: int = 40) -> None:
-    """Streams ``\0`` .. with 2.5 MB each, in table files."""
+    """Write streams of 2.5 MB each, numbered from 0, and flush them to SST files."""
     for stream in range(streams):
         for number in range(each):
             batch = WriteBatch()
@@ -29,7 +30,7 @@ def filled(kv: RocksKv, streams: int = 4, each: int = 40) -> None:
 def flushed(kv: RocksKv) -> None:
     kv.flush()
     for family in (*kv._families, kv._database):
-        family.flush(True)  # the memtables that ``flush`` began to write out are written
+        family.flush(True)  # Wait for the flush to finish.
 
 
 def drop(kv: RocksKv, stream: int, start: int = 0, end: int = 255) -> None:
@@ -41,7 +42,7 @@ def drop(kv: RocksKv, stream: int, start: int = 0, end: int = 255) -> None:
 def on_disk(path: Path) -> int:
     size = 0
     for each in (path / "db").glob("*.sst"):
-        with contextlib.suppress(FileNotFoundError):  # rewritten, and removed in the background
+        with contextlib.suppress(FileNotFoundError):  # RocksDB deletes compacted files in the background.
             size += each.stat().st_size
     return size
 
@@ -50,13 +51,13 @@ def found(kv: RocksKv) -> list[bytes]:
     return [key for key, _ in kv.scan(DATA, b"", b"\xff")]
 
 
-def test_a_deleted_range_leaves_the_disk_and_the_wal_stays(kv: RocksKv, tmp_path: Path, clock: Hand) -> None:
+def test_a_deleted_range_leaves_the_disk_and_the_wal_stays(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
     filled(kv)
     before = on_disk(tmp_path / "kv")
     drop(kv, 1)
     drop(kv, 3, 0, 20)
     drop(kv, 3, 20, 40)
-    assert not kv.reclaim_due(), "the memtable knows them"
+    assert not kv.reclaim_due(), "the deletions are still in the memtable"
     clock.now += PATIENCE_MS
     assert kv.flush_due()
     kv.sync()
@@ -67,14 +68,14 @@ def test_a_deleted_range_leaves_the_disk_and_the_wal_stays(kv: RocksKv, tmp_path
     unsynced.put(DATA, b"\7", b"not synced")
     kv.write(unsynced)
     kv.reclaim()
-    assert wals(tmp_path / "kv")[-1] == wal, "RocksDB must not switch its WAL by itself"
+    assert wals(tmp_path / "kv")[-1] == wal, "RocksDB must not switch the WAL on its own"
     assert on_disk(tmp_path / "kv") < before * 0.55
     assert found(kv) == [bytes([stream, number]) for stream in (0, 2) for number in range(40)] + [b"\7"]
     assert kv.properties()["dead_bytes"] == 0
 
 
-def waiting_drop(kv: RocksKv, clock: Hand) -> None:
-    """Stream 1 up to record 39 waits to be reclaimed, and no memtable knows anything."""
+def waiting_drop(kv: RocksKv, clock: ManualClock) -> None:
+    """Delete records 0 to 38 of stream 1 and flush, so that the range is eligible for reclaiming."""
     filled(kv)
     drop(kv, 1, 0, 39)
     clock.now += PATIENCE_MS
@@ -82,15 +83,19 @@ def waiting_drop(kv: RocksKv, clock: Hand) -> None:
     flushed(kv)
 
 
-@pytest.mark.parametrize("beside", ["put at the end", "delete at the end", "range from the end", "range to the start"])
-def test_neighbours_in_the_memtable_switch_no_wal(kv: RocksKv, tmp_path: Path, clock: Hand, beside: str) -> None:
-    """RocksDB counts the end of a compacted range in: the next trim of the same stream begins just there."""
+@pytest.mark.parametrize(
+    "neighbour", ["put at the end", "delete at the end", "range from the end", "range to the start"]
+)
+def test_neighbours_in_the_memtable_switch_no_wal(
+    kv: RocksKv, tmp_path: Path, clock: ManualClock, neighbour: str
+) -> None:
+    """``compact_range`` includes its end key, which is exactly where the next trim of the stream starts."""
     waiting_drop(kv, clock)
     wal = wals(tmp_path / "kv")[-1]
     batch = WriteBatch()
-    match beside:
+    match neighbour:
         case "put at the end":
-            batch.put(DATA, bytes([1, 39]), b"an append of one byte, behind all that was trimmed")
+            batch.put(DATA, bytes([1, 39]), b"a one-byte append directly after the trimmed range")
         case "delete at the end":
             batch.delete(DATA, bytes([1, 39]))
         case "range from the end":
@@ -99,19 +104,19 @@ def test_neighbours_in_the_memtable_switch_no_wal(kv: RocksKv, tmp_path: Path, c
             batch.delete_range(DATA, bytes([0, 39]), bytes([1, 0]), frees=1)
     kv.write(batch)
     kv.reclaim()
-    assert wals(tmp_path / "kv")[-1] == wal, "RocksDB must not switch its WAL by itself"
-    assert kv.properties()["dead_bytes"] < 39 * 64 * KIB, "it was reclaimed"
+    assert wals(tmp_path / "kv")[-1] == wal, "RocksDB must not switch the WAL on its own"
+    assert kv.properties()["dead_bytes"] < 39 * 64 * KIB, "the range must be reclaimed"
 
 
 def test_a_flush_between_two_steps_of_a_reclaim_switches_no_wal(
-    kv: RocksKv, tmp_path: Path, clock: Hand, monkeypatch: pytest.MonkeyPatch
+    kv: RocksKv, tmp_path: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is deleted in a memtable that is being written out waits for the next look."""
+    """A range whose memtable is still being flushed waits for the next reclaim."""
     waiting_drop(kv, clock)
     database = kv._database
 
     class Database:
-        """The database, behind whose list of files another stream is dropped, and a flush begins."""
+        """A database proxy that deletes another stream and starts a flush during ``live_files``."""
 
         def __getattr__(self, name: str) -> object:
             return getattr(database, name)
@@ -124,14 +129,12 @@ def test_a_flush_between_two_steps_of_a_reclaim_switches_no_wal(
 
     monkeypatch.setattr(kv, "_database", Database())
     taken: list[Range] = []
-    monkeypatch.setattr(
-        "durable_streams_cluster.storage.rocksdb.reclaim.joined", lambda ranges: taken.extend(ranges) or taken
-    )
+    monkeypatch.setattr(reclaim, "joined", lambda ranges: taken.extend(ranges) or taken)
     kv.reclaim()
     assert [dead.start for dead in taken] == [bytes([1, 0])]
 
 
-def test_what_is_deleted_key_by_key_leaves_the_disk_too(kv: RocksKv, tmp_path: Path, clock: Hand) -> None:
+def test_what_is_deleted_key_by_key_leaves_the_disk_too(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
     filled(kv)
     before = on_disk(tmp_path / "kv")
     batch = WriteBatch()
@@ -156,10 +159,10 @@ def test_what_waits_is_known_after_a_restart(kv: RocksKv, tmp_path: Path) -> Non
     before = on_disk(path)
     opened = reopen(path)
     assert opened.properties()["dead_bytes"] == 255 * 64 * KIB
-    assert opened.reclaim_due(), "recovery wrote all memtables out"
+    assert opened.reclaim_due(), "recovery flushes all memtables"
     opened.reclaim()
     assert on_disk(path) < before * 0.8
-    # The next write takes it off the record.
+    # The next write deletes the marker.
     batch = WriteBatch()
     batch.put(DATA, b"k", b"v")
     opened.write(batch)
@@ -170,7 +173,7 @@ def test_what_waits_is_known_after_a_restart(kv: RocksKv, tmp_path: Path) -> Non
     opened.close()
 
 
-def test_a_little_in_a_large_file_waits(kv: RocksKv, tmp_path: Path, clock: Hand) -> None:
+def test_a_little_in_a_large_file_waits(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
     filled(kv)
     drop(kv, 1, 0, 2)
     clock.now += PATIENCE_MS
@@ -182,7 +185,7 @@ def test_a_little_in_a_large_file_waits(kv: RocksKv, tmp_path: Path, clock: Hand
     assert not kv.reclaim_due()
 
 
-def test_what_was_reclaimed_is_on_record_until_the_next_write(kv: RocksKv, tmp_path: Path, clock: Hand) -> None:
+def test_what_was_reclaimed_is_on_record_until_the_next_write(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
     filled(kv)
     drop(kv, 1)
     clock.now += PATIENCE_MS
@@ -191,13 +194,13 @@ def test_what_was_reclaimed_is_on_record_until_the_next_write(kv: RocksKv, tmp_p
     kv.reclaim()
     kv.close()
     opened = reopen(tmp_path / "kv")
-    assert opened.properties()["dead_bytes"] == 255 * 64 * KIB, "looked at once more, which costs nothing"
+    assert opened.properties()["dead_bytes"] == 255 * 64 * KIB, "the marker remains, which is harmless"
     opened.reclaim()
     assert opened.properties()["dead_bytes"] == 0
     opened.close()
 
 
-def test_close_ends_a_reclaim(kv: RocksKv, tmp_path: Path, clock: Hand, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_ends_a_reclaim(kv: RocksKv, tmp_path: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch) -> None:
     filled(kv)
     drop(kv, 1)
     clock.now += PATIENCE_MS
@@ -212,7 +215,7 @@ def test_close_ends_a_reclaim(kv: RocksKv, tmp_path: Path, clock: Hand, monkeypa
         return take(self, *args)  # type: ignore[arg-type]
 
     class Database:
-        """The database, which tells when it is told to end its work."""
+        """A database proxy that signals when background work is cancelled."""
 
         def __getattr__(self, name: str) -> object:
             return getattr(database, name)
@@ -236,8 +239,8 @@ def test_close_ends_a_reclaim(kv: RocksKv, tmp_path: Path, clock: Hand, monkeypa
     opened.close()
 
 
-def test_while_a_memtable_is_written_out_nothing_is_compacted(kv: RocksKv, clock: Hand) -> None:
-    """RocksDB would write out the one in use as well, to be sure."""
+def test_while_a_memtable_is_written_out_nothing_is_compacted(kv: RocksKv, clock: ManualClock) -> None:
+    """RocksDB would flush the active memtable too."""
     filled(kv)
     drop(kv, 1)
     clock.now += PATIENCE_MS

@@ -1,4 +1,4 @@
-"""The store on disk while all goes well, or its disk fails at once; ``test_crash_recovery.py`` has the rest."""
+"""``RocksKv`` in normal operation and on immediate disk errors. See ``test_crash_recovery.py`` for recovery."""
 
 import shutil
 from collections.abc import Callable
@@ -15,7 +15,7 @@ from tests.cluster.storage.crashes import (
     DATA,
     LOG,
     MIB,
-    Hand,
+    ManualClock,
     after,
     assert_refused,
     crash,
@@ -28,13 +28,13 @@ from tests.cluster.storage.crashes import (
     written_out,
 )
 
-# --- Opening again
+# --- Reopening
 
 
 def test_everything_is_there_after_a_close(tmp_path: Path) -> None:
     for opened in range(3):
         kv = reopen(tmp_path)
-        assert kv.last_write == kv.sync() == opened * 100
+        assert kv.last_seq == kv.sync() == opened * 100
         assert turns(kv) == list(range(1, opened * 100 + 1))
         write(kv, 100)
         kv.close()
@@ -44,7 +44,7 @@ def test_close_syncs(kv: RocksKv, tmp_path: Path) -> None:
     write(kv, 3)
     kv.close()
     assert kv.sync_count == 1
-    assert DurableTurn.open(tmp_path / "kv" / "durable-turn", tmp_path).turn == 3
+    assert DurableTurn.open(tmp_path / "kv" / "synced-batch", tmp_path).turn == 3
 
 
 def test_one_process_holds_it(kv: RocksKv, tmp_path: Path) -> None:
@@ -56,20 +56,20 @@ def test_one_process_holds_it(kv: RocksKv, tmp_path: Path) -> None:
 
 
 def test_a_lost_current_beside_data_is_refused(kv: RocksKv, tmp_path: Path) -> None:
-    """RocksDB would make a new database around what is there."""
+    """RocksDB would create a new database and ignore the existing files."""
     write(kv)
     path = crash(tmp_path / "kv")
     (path / "db" / "CURRENT").unlink()
-    assert_refused(path, "CURRENT is missing beside data")
+    assert_refused(path, "CURRENT is missing although data files exist")
 
 
 def test_a_failed_open_lets_go_of_the_directory(tmp_path: Path) -> None:
     reopen(tmp_path).close()
-    (tmp_path / "durable-turn").rename(tmp_path / "aside")
-    for _ in range(2):  # the second is not DataDirLocked
-        with pytest.raises(CorruptData, match=r"durable-turn is missing although .*db is there"):
+    (tmp_path / "synced-batch").rename(tmp_path / "aside")
+    for _ in range(2):  # The second attempt must not raise DataDirLocked.
+        with pytest.raises(CorruptData, match=r"synced-batch is missing although .*db exists"):
             reopen(tmp_path)
-    (tmp_path / "aside").rename(tmp_path / "durable-turn")
+    (tmp_path / "aside").rename(tmp_path / "synced-batch")
     reopen(tmp_path).close()
 
 
@@ -81,7 +81,7 @@ def test_a_newer_format_is_not_opened(tmp_path: Path) -> None:
 
 
 def test_a_crash_before_the_first_turn_is_no_damage(tmp_path: Path) -> None:
-    """RocksDB made its files, and power went before turn 0 was in them."""
+    """Power was lost after RocksDB created its directory and before the initial keys were written."""
     kv = reopen(tmp_path / "kv")
     path = crash(tmp_path / "kv")
     kv.close()
@@ -93,11 +93,11 @@ def test_a_crash_before_the_first_turn_is_no_damage(tmp_path: Path) -> None:
     write(opened, 70)
     opened.close()
     opened = reopen(path)
-    assert opened.last_write == 70
+    assert opened.last_seq == 70
     opened.close()
 
 
-# --- WAL switches are ours
+# --- Only the store switches the WAL
 
 
 def every_operation(count: int, value: bytes) -> WriteBatch:
@@ -110,25 +110,25 @@ def every_operation(count: int, value: bytes) -> WriteBatch:
 
 
 def test_rocksdb_never_switches_the_wal_by_itself(kv: RocksKv, tmp_path: Path) -> None:
-    """The same file from one flush to the next, up to where writes are refused."""
+    """The WAL file stays the same between flushes, even when the memtables grow until writes stall."""
     seen = [wals(tmp_path / "kv")[-1]]
     for _ in range(3):
         for count in range(10_000):
             try:
                 kv.write(every_operation(count, bytes(range(256)) * 64))
             except WriteStalled as stalled:
-                assert "wait for a flush" in str(stalled)  # noqa: PT017 - how many writes it takes does not matter
+                assert "flush is overdue" in str(stalled)  # noqa: PT017 - the number of writes does not matter
                 break
             assert wals(tmp_path / "kv")[-1] == seen[-1]
         else:
-            pytest.fail("never refused")
+            pytest.fail("writes never stalled")
         assert kv.flush_due()
         kv.sync()
         kv.flush()
         assert not kv.flush_due()
         written_out(kv)
         new = [each for each in wals(tmp_path / "kv") if each > seen[-1]]
-        assert len(new) == 1, "one flush of three families, one new WAL"
+        assert len(new) == 1, "flushing three column families must create one WAL"
         seen += new
 
 
@@ -155,20 +155,20 @@ def test_memtables_are_not_underestimated(tmp_path: Path, length: int) -> None:
         batch.delete(LOG, b"%08d" % (turn - 9))
         kv.write(batch)
     found = kv.properties()
-    # RocksDB counts memory by the block, so it is ahead by up to one block (1 MiB) for each of three families.
+    # RocksDB allocates memory in 1 MiB blocks, so it overcounts by up to one block for each of three column families.
     assert found["memtable_bytes"] - 3 * MIB < found["unflushed_bytes"] < 4 * MIB
     kv.close()
 
 
 def test_a_write_during_a_flush_is_refused(kv: RocksKv) -> None:
-    """The caller admits none; were there one, it would be unsynced in the old WAL when the new one is synced."""
+    """Such a write would remain unsynced in the old WAL when the new WAL is synced."""
     write(kv)
     stalls = []
     families = kv._families
 
     class During:
         def flush(self, wait: bool) -> None:
-            with pytest.raises(WriteStalled, match="a flush runs") as stalled:
+            with pytest.raises(WriteStalled, match="flush in progress") as stalled:
                 write(kv)
             stalls.append(stalled)
             assert not wait
@@ -177,12 +177,12 @@ def test_a_write_during_a_flush_is_refused(kv: RocksKv) -> None:
     kv.flush()
     kv._families = families
     assert len(stalls) == 1
-    assert kv.last_write == 1
+    assert kv.last_seq == 1
     write(kv)
     assert kv.sync() == 2
 
 
-# --- What RocksDB refuses
+# --- Write stalls and disk errors
 
 
 def test_a_stalled_write_wrote_nothing_and_may_be_tried_again(kv: RocksKv, tmp_path: Path) -> None:
@@ -199,7 +199,7 @@ def test_a_stalled_write_wrote_nothing_and_may_be_tried_again(kv: RocksKv, tmp_p
         with pytest.raises(WriteStalled, match="Write stall"):
             write(kv)
     assert wal_size(kv) == size
-    assert kv.last_write == kv.sync() == 2
+    assert kv.last_seq == kv.sync() == 2
     assert turns(kv) == [1, 2]
     data.set_options(dict.fromkeys(triggers, "50"))
     write(kv)
@@ -211,7 +211,7 @@ def test_a_stalled_write_wrote_nothing_and_may_be_tried_again(kv: RocksKv, tmp_p
 
 
 class Broken:
-    """RocksDB behind a disk that fails: ``call`` raises, the rest works."""
+    """A database proxy whose method ``call`` fails with a disk error."""
 
     def __init__(self, real: Any, call: str) -> None:
         self._real = real
@@ -245,7 +245,7 @@ def test_a_failure_is_for_ever_and_never_retried(kv: RocksKv, broken: str, call:
     assert disk.calls == 1
 
 
-def test_a_failed_record_is_for_ever(kv: RocksKv, clock: Hand, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_record_is_for_ever(kv: RocksKv, clock: ManualClock, monkeypatch: pytest.MonkeyPatch) -> None:
     write(kv)
     clock.now = 1000
 
@@ -254,7 +254,7 @@ def test_a_failed_record_is_for_ever(kv: RocksKv, clock: Hand, monkeypatch: pyte
 
     with monkeypatch.context() as patch:
         patch.setattr("os.fdatasync", fail)
-        with pytest.raises(StorageError, match=r"Input/output error: '.*/durable-turn'"):
+        with pytest.raises(StorageError, match=r"Input/output error: '.*/synced-batch'"):
             kv.sync()
     with pytest.raises(StorageError, match="is unusable"):
         kv.sync()
@@ -270,7 +270,7 @@ def test_a_sync_counts_only_writes_that_were_done_when_it_began(kv: RocksKv) -> 
 
         def flush_wal(self, sync: bool) -> None:
             real.flush_wal(sync)
-            write(kv, 2)  # the loop's thread, while this one was in fdatasync
+            write(kv, 2)  # Simulates writes on the event loop thread during the fdatasync.
 
     kv._database = Overtaken()  # type: ignore[assignment]
     assert kv.sync() == 3
@@ -279,7 +279,7 @@ def test_a_sync_counts_only_writes_that_were_done_when_it_began(kv: RocksKv) -> 
     assert kv.sync_count == 2
 
 
-# --- The rest
+# --- Other behaviour
 
 
 def test_a_sync_of_nothing_new_is_none(kv: RocksKv) -> None:
@@ -295,7 +295,7 @@ def test_properties_are_numbers(kv: RocksKv) -> None:
     found = kv.properties()
     assert found["wal_bytes"] > 100 * len(row(0))
     assert found["memtable_bytes"] > 100 * len(row(0))
-    assert found["sst_bytes"] > 0  # turn 0
+    assert found["sst_bytes"] > 0  # The initial keys.
     assert all(type(value) is int for value in found.values())
 
 
@@ -306,23 +306,23 @@ def test_a_scan_outlives_the_store(kv: RocksKv) -> None:
     assert len(list(found)) == 10
 
 
-def test_a_turn_is_recorded_at_most_once_a_second(kv: RocksKv, clock: Hand, tmp_path: Path) -> None:
+def test_a_turn_is_recorded_at_most_once_a_second(kv: RocksKv, clock: ManualClock, tmp_path: Path) -> None:
     recorded = []
     for now in (0, 500, 999, 1000, 1500, 1999, 2000, 2001):
         clock.now = now
         write(kv)
         kv.sync()
-        recorded.append(DurableTurn.open(tmp_path / "kv" / "durable-turn", tmp_path).turn)
+        recorded.append(DurableTurn.open(tmp_path / "kv" / "synced-batch", tmp_path).turn)
     assert recorded == [0, 0, 0, 4, 4, 4, 7, 7]
 
 
-def test_the_last_turn_is_recorded_by_a_sync_of_nothing(kv: RocksKv, clock: Hand, tmp_path: Path) -> None:
+def test_the_last_turn_is_recorded_by_a_sync_of_nothing(kv: RocksKv, clock: ManualClock, tmp_path: Path) -> None:
     write(kv)
     kv.sync()
     clock.now = 1000
     assert kv.sync() == 1
     assert kv.sync_count == 1
-    assert DurableTurn.open(tmp_path / "kv" / "durable-turn", tmp_path).turn == 1
+    assert DurableTurn.open(tmp_path / "kv" / "synced-batch", tmp_path).turn == 1
 
 
 def test_the_store_keeps_the_keys_of_its_newest_turns(kv: RocksKv) -> None:

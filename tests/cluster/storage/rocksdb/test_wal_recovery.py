@@ -1,4 +1,4 @@
-"""Turn numbers, and the one that is kept beside the store."""
+"""Batch sequence keys and the synced-batch file."""
 
 from pathlib import Path
 
@@ -10,40 +10,40 @@ from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.storage.rocksdb.wal_recovery import DurableTurn, check_turns, turn_key
 from tests.cluster.storage.crashes import after
 
-# --- Turn numbers
+# --- Sequence keys
 
 
-@given(first=st.integers(1, 400), count=st.integers(1, 400), more=st.integers(1, 400))
+@given(first=st.integers(1, 400), count=st.integers(1, 400), later=st.integers(1, 400))
 @settings(deadline=None, derandomize=True)
-def test_a_gap_of_any_length_shows(first: int, count: int, more: int) -> None:
-    with pytest.raises(CorruptData, match="lost writes in the middle"):
-        check_turns(after(range(first, first + count), first + count - 1 + more), Path("db"))
+def test_a_gap_of_any_length_shows(first: int, count: int, later: int) -> None:
+    with pytest.raises(CorruptData, match="has a gap in its writes"):
+        check_turns(after(range(first, first + count), first + count - 1 + later), Path("db"))
 
 
-@given(newest=st.integers(0, 400))
+@given(last_seq=st.integers(0, 400))
 @settings(deadline=None, derandomize=True)
-def test_a_store_without_a_gap_has_none(newest: int) -> None:
-    assert check_turns(after(range(0), newest), Path("db")) == newest
+def test_a_store_without_a_gap_has_none(last_seq: int) -> None:
+    assert check_turns(after(range(0), last_seq), Path("db")) == last_seq
 
 
 @pytest.mark.parametrize("keys", [range(100, 163), range(100, 165), range(0)])
 def test_too_many_or_too_few_keys_are_refused(keys: range) -> None:
-    with pytest.raises(CorruptData, match="lost writes in the middle"):
+    with pytest.raises(CorruptData, match="has a gap in its writes"):
         check_turns([turn_key(turn) for turn in keys], Path("db"))
 
 
-# --- durable-turn
+# --- synced-batch
 
 
 def test_a_torn_record_leaves_the_one_before(tmp_path: Path) -> None:
-    path = tmp_path / "durable-turn"
+    path = tmp_path / "synced-batch"
     record = DurableTurn.open(path, tmp_path / "db")
     for turn in range(1, 8):
         before = path.read_bytes()
         record.record(turn)
         now = path.read_bytes()
         changed = [at for at in range(len(now)) if now[at] != before[at]]
-        assert changed[-1] - changed[0] < 32, "one record was written"
+        assert changed[-1] - changed[0] < 32, "only one record may be written"
         for torn in range(changed[0], changed[-1] + 1):
             path.write_bytes(now[:torn] + before[torn:])
             assert DurableTurn.open(path, tmp_path / "db").turn in {turn - 1, turn}
@@ -54,8 +54,8 @@ def test_a_torn_record_leaves_the_one_before(tmp_path: Path) -> None:
 
 
 def test_a_note_counts_when_it_is_whole_and_newer(tmp_path: Path) -> None:
-    """It is not synced: a power cut may tear it, and what the records say still stands."""
-    path = tmp_path / "durable-turn"
+    """The hint is not fsynced. If a power loss tears it, the two persisted records still apply."""
+    path = tmp_path / "synced-batch"
     record = DurableTurn.open(path, tmp_path / "db")
     record.record(3)
     record.note(5)
