@@ -134,7 +134,7 @@ async def move(faults: Faults) -> None:
 async def broken_snapshot(faults: Faults) -> None:
     """Somebody needs a snapshot; while it is on its way, who sends it ends, or who gets it, or the connection."""
     world, random, node = faults.world, faults.random, faults.node()
-    log_compaction.KEPT_LOG_BYTES = min(1_500, log_compaction.KEPT_LOG_BYTES)  # Until this seed is over.
+    log_compaction.RETAINED_LOG_BYTES = min(1_500, log_compaction.RETAINED_LOG_BYTES)  # Until this seed is over.
     await asyncio.sleep(random.uniform(0.1, 1.0))
     if len(world.nodes) < MOST - 1:
         add(faults)

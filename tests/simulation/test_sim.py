@@ -86,7 +86,7 @@ def test_a_read_that_does_not_wait_is_seen(monkeypatch: pytest.MonkeyPatch) -> N
         reached, self._reached = self._reached, []
         return [barrier.token for _, barriers in reached for barrier in barriers]
 
-    monkeypatch.setattr(Barriers, "visible", visible)
+    monkeypatch.setattr(Barriers, "take_ready", visible)
     assert caught()
 
 

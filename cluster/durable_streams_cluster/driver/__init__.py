@@ -8,10 +8,10 @@ Modules:
     handle, status: The interfaces for other packages.
     ready_loop, scheduler, ticker: Stepping the replica and executing its effects.
     admission, disk_space: Backpressure and protection of a nearly full disk.
-    disk_io: The disk thread, syncs and storage maintenance.
-    leader_transfer, removal: Giving up leadership, and leaving the cluster.
+    disk_io: The disk thread, group commit of fsyncs, and storage maintenance.
+    leader_transfer, removal: Leadership transfer, and removal from the cluster.
     wall_clock: Protection against jumps of the wall clock.
-    metrics, write_tracing: Telemetry.
+    metrics, event_logging, write_tracing: Telemetry.
 
 May depend on ``common``, ``telemetry``, ``raft``, ``streams``, ``api``, ``storage``, ``replica`` and ``transport``.
 """

@@ -1,6 +1,6 @@
-"""Admission control: bound the writes in flight and protect a nearly full disk.
+"""Admission control: apply backpressure to writes and protect a nearly full disk.
 
-A write holds its share of the limits from ``admit`` until it is resolved. A rejected write was certainly not stored.
+A write counts against the limits from ``admit`` until it is resolved. A rejected write was certainly not stored.
 """
 
 import asyncio
@@ -24,24 +24,25 @@ PendingRead: TypeAlias = asyncio.Future[None]
 NodeReplica: TypeAlias = Replica[PendingWrite, PendingRead]
 NodeEffects: TypeAlias = Effects[PendingWrite]
 
-NOTHING_STORED: Final = "no leader answers, or its disk does not; nothing was stored"
-STOPPING: Final = "this node stops, and no leader answered it; nothing was stored"
-_PERHAPS_STORED: Final = "no leader answers, or its disk does not; it may or may not be stored"
-_OUTCOME_LOST: Final = "this node was behind, and what became of it is not known here"
+NOTHING_STORED: Final = "timed out waiting for the leader or its disk; nothing was stored"
+STOPPING: Final = "this node is shutting down and got no response from a leader; nothing was stored"
+_PERHAPS_STORED: Final = "timed out waiting for the leader or its disk; the write may or may not be stored"
+_OUTCOME_LOST: Final = "the outcome of the write is unknown because this node caught up from a snapshot"
 _REJECTIONS: Final[Mapping[Reason, Callable[[], ClusterError]]] = {
     Reason.NOT_LEADER: lambda: Unavailable("no leader yet; nothing was stored"),
-    Reason.OVERLOADED: lambda: Overloaded("the leader has too much to store; nothing was stored"),
+    Reason.OVERLOADED: lambda: Overloaded("the leader has too many writes in flight; nothing was stored"),
     Reason.FULL: lambda: StorageFull(NO_ROOM),
 }
 
 
 class Admission:
-    """Gatekeeper and accountant of this node's writes in flight. Implements ``AdmissionPolicy``.
+    """Limiter of this node's writes in flight, which rejects the excess (backpressure).
 
-    The local disk matters only while this node is the leader. Any other leader checks its own.
+    This class implements ``AdmissionPolicy``. It checks local writes against the local disk only while this node is the
+    leader. Otherwise the leader checks them against its own disk.
 
     Attributes:
-        waiting: Number of admitted, unresolved writes.
+        pending_writes: Number of admitted, unresolved writes.
         inflight_bytes: Their total size.
         is_stalled: Whether the store currently rejects writes.
     """
@@ -63,11 +64,11 @@ class Admission:
             StorageError: The store cannot be read.
         """
         if self.is_stalled:
-            raise Overloaded("the store is busy writing out what it has; nothing was stored")
+            raise Overloaded("the store is in a write stall; nothing was stored")
         if self.inflight_bytes and self.inflight_bytes + size > self._limits.max_inflight_bytes:
-            raise Overloaded("too many bytes are waiting to be stored; nothing was stored")
+            raise Overloaded("too many bytes are in flight; nothing was stored")
         if self.waiting >= self._limits.max_pending_proposals:
-            raise Overloaded("too many operations are waiting; nothing was stored")
+            raise Overloaded("too many proposals are pending; nothing was stored")
         if grows(command) and self._replica.is_leader and not self._has_space(command, size):
             raise StorageFull(NO_ROOM)
         self.inflight_bytes += size
@@ -84,7 +85,7 @@ class Admission:
         return self._space.room(incoming_bytes)
 
     def has_emergency_space(self, incoming_bytes: int) -> bool:
-        """Return whether a full disk can still take this many bytes of entries that consensus needs."""
+        """Return whether a full disk can still store this many bytes of entries that consensus needs."""
         return self._space.spares(incoming_bytes)
 
     def release(self, size: int) -> None:

@@ -1,7 +1,7 @@
-"""Blocking storage I/O, kept off the event loop.
+"""Blocking storage I/O, run outside the event loop.
 
-``Disk`` runs the calls on a thread. ``SyncScheduler`` decides when the store is synced, and ``StorageMaintenance`` runs
-health checks and reclaims space.
+``Disk`` runs the calls on a thread. ``SyncScheduler`` implements group commit for fsyncs, and ``StorageMaintenance``
+runs health checks and reclaims space.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ _Checked = Callable[[Space | None, BaseException | None], None]
 
 
 class Disk:
-    """The disk thread, which runs ``Kv.sync``, ``Kv.flush`` and ``Kv.tend`` in order.
+    """The disk thread, which runs fsyncs, flushes and health checks in submission order.
 
     Each ``done`` callback runs on the event loop and receives the failure, if any. The owner must stop after a failure.
     """
@@ -34,7 +34,7 @@ class Disk:
         self._thread.start()
 
     def sync(self, done: _Done, *, then_flush: bool = False, then: Callable[[], None] | None = None) -> None:
-        """Make all earlier writes durable, then optionally flush the memtables and run ``then``."""
+        """Make all earlier writes durable, then optionally flush the memtables and run ``after``."""
 
         def work() -> None:
             self._kv.sync()
@@ -109,11 +109,12 @@ class Disk:
 
 
 class SyncScheduler:
-    """Group commit for the store: one sync at a time, each covering everything written before it started.
+    """Group commit for the store: one fsync at a time, each covering everything written before it started.
 
     Attributes:
-        in_flight: A sync is running.
-        blocks_writes: That sync ends with a flush or quiesced work, and nothing may be written until it is done.
+        in_flight: Whether an fsync is running.
+        blocks_writes: Whether that fsync is followed by a flush or by quiesced work. Nothing may be written until that
+            is done.
     """
 
     def __init__(
@@ -128,8 +129,8 @@ class SyncScheduler:
     ) -> None:
         """Create a scheduler.
 
-        ``on_synced`` is called after each sync with the newest durable Ready number (None if unchanged) and with
-        whether the sync blocked writes.
+        ``on_synced`` is called after each fsync with two arguments: the newest durable Ready sequence number (None if
+        unchanged), and whether writes were blocked.
         """
         self._kv = kv
         self._disk = disk
@@ -142,7 +143,7 @@ class SyncScheduler:
         self.blocks_writes = False
         self._quiesced_work: Callable[[], None] | None = None
         self._requested = self._durable = 0
-        """Numbers of the newest Ready that must become durable, and of the newest that is."""
+        """Sequence numbers of the newest Ready that must become durable, and of the newest Ready that is durable."""
 
     def request(self, ready_number: int) -> None:
         """Require the written batch of this Ready, and all earlier ones, to become durable."""

@@ -1,4 +1,7 @@
-"""Whether there is room on the disk: refused early, before RocksDB fails and while there is room to delete."""
+"""Free disk space accounting.
+
+The node rejects writes early: before RocksDB fails, and while there is still enough space to process deletes.
+"""
 
 import logging
 from collections.abc import Mapping
@@ -15,22 +18,23 @@ from durable_streams_cluster.streams.view import StreamView
 _log: Final = logging.getLogger(__name__)
 
 _ANY: Final = 1 << 62
-"""Bytes: more than ever come."""
+"""A byte count that no write can reach."""
 
 NO_ROOM: Final = (
-    "a disk that this has to go to is almost full, or has no room for so much at once; nothing was stored. Reads and "
-    "deletes go on; this works again when there is room: delete streams, or give the node a larger disk"
+    "not enough free disk space for this write; nothing was stored. Reads and deletes still work. "
+    "To accept writes again, delete streams or give the node a larger disk"
 )
 
 
 def only_asks(view: StreamView, command: Command) -> bool:
-    """Whether a command that may take room leaves nothing: it asks for a stream that is there, or repeats a batch.
+    """Return whether a command that normally consumes disk space would store nothing.
 
-    It is an entry of the log nevertheless, body and all. And what is under way may make it grow yet: the deletion of
-    the stream that is there, say.
+    This applies to creating a stream that exists, and to a producer's duplicate or fenced batch. The command still
+    becomes a log entry, including its body. A write in flight, such as a delete of the existing stream, can also
+    invalidate the result.
 
     Raises:
-        StorageError: the store cannot be read.
+        StorageError: The store cannot be read.
     """
     if isinstance(command, Create):
         return view.find(command.path) is not None
@@ -40,10 +44,13 @@ def only_asks(view: StreamView, command: Command) -> bool:
 
 
 class DiskSpace:
-    """The room that was seen last, less what was written since.
+    """Estimator of free disk space: the last measurement minus the bytes written since.
 
-    Below what the store wants free it refuses, until there is a quarter more: what is freed and taken again by
-    rewriting files does not make it change its mind all the time.
+    The node starts rejecting appends when free space falls below the reserve, and accepts them again at 125% of the
+    reserve. This hysteresis prevents flapping while compactions allocate and free space.
+
+    Attributes:
+        rejects_writes: Whether this node rejects appends and new streams while it is the leader.
     """
 
     def __init__(self) -> None:
@@ -52,23 +59,23 @@ class DiskSpace:
         self._spent_before_look = 0
         self.refusing = False
         self._surely = _ANY
-        """So many bytes may come in, for sure (``has``): most appends need no more than a look at this."""
+        """A size up to which writes certainly fit. This is the fast path of ``can_fit``, which most appends use."""
         self._full = False
-        """There is no room for what does not stay, nor, if there was none, until there is an eighth more."""
+        """Whether even transient writes do not fit. Cleared once an extra eighth of the reserve is free."""
         self._plenty = True
-        """A quarter above what is wanted; and, if it was not, when there is an eighth more."""
+        """Whether 125% of the reserve is free. Once cleared, it needs an extra eighth of the reserve to be set."""
 
     def spend(self, size: int) -> None:
-        """So many bytes were written."""
+        """Record that ``size`` bytes were written."""
         self._spent += size
         self._reckon()
 
     def begin_look(self) -> None:
-        """What was written up to now is in what will be seen."""
+        """Mark the start of a measurement, which will account for all bytes written so far."""
         self._spent_before_look = self._spent
 
     def see(self, space: Space | None) -> None:
-        """There is so much room; None: as much as anybody wants."""
+        """Record the result of a measurement. None means that space is unlimited."""
         self._spent -= self._spent_before_look
         self._spent_before_look = 0
         self._seen = space
@@ -78,17 +85,21 @@ class DiskSpace:
         refusing = self.free < space.wanted + (space.wanted // 4 if self.refusing else 0)
         if refusing != self.refusing:
             self.refusing = refusing
+            fields = {"free_bytes": max(0, self.free), "size_bytes": space.size, "reserve_bytes": space.wanted}
             if refusing:
-                _log.warning("%s: where it leads, appends and new streams get 507; reads, deletes, expiry go on", self)
+                _log.warning(
+                    "free disk space is below the reserve; rejecting appends and new streams with 507 while leader",
+                    extra={"fields": fields},
+                )
             else:
-                _log.info("%s: appends are taken again", self)
+                _log.info("free disk space recovered; accepting appends", extra={"fields": fields})
         self._reckon()
         self._plenty = self.free >= space.wanted * 5 // 4 + (0 if self._plenty else space.wanted // 8)
         self._full = not self.has(space.wanted // 8 if self._full else 0, stays=False)
 
     @property
     def free(self) -> int:
-        """Free bytes, as far as is known."""
+        """Estimated free space in bytes; 0 if unknown."""
         return self._seen.free - self._spent if self._seen is not None else 0
 
     @property
@@ -97,13 +108,16 @@ class DiskSpace:
         return self._seen.size if self._seen is not None else 0
 
     def has(self, coming: int, *, stays: bool = True) -> bool:
-        """Whether ``coming`` bytes may come in, those included that were let in before and are not written yet.
+        """Return whether the disk has space for ``incoming_bytes``.
 
-        What does not stay (``only_asks``) is in the log for a while: it may have half of what is wanted free.
+        Written bytes occupy space up to three times: in the WAL, again when the memtables are flushed (the WAL is
+        deleted only afterwards), and once more during compaction. The reserve covers the last two for the usual size of
+        the memtables, but not for appends that are large relative to the disk.
 
-        They take room in the write-ahead log, as much again when memtables are written out, for the log goes only
-        then, and up to as much once more while that is rewritten. What is wanted free has room for the latter two of
-        as much as memtables usually hold, but not of appends that are large against the disk.
+        Args:
+            coming: The size of the write, plus all writes that are admitted but not written yet.
+            stays: False for commands that only pass through the Raft log (``is_noop_write``). They may use half of
+                the reserve.
         """
         if coming <= self._surely:
             return True
@@ -114,14 +128,17 @@ class DiskSpace:
         return self.free - coming - 2 * beyond >= (self._seen.wanted if stays else self._seen.wanted // 2)
 
     def _reckon(self) -> None:
-        """Each byte that comes in takes three at most: itself, and two more of what is beyond what is usual."""
+        """Recompute the fast-path limit, assuming the worst case of three bytes on disk per incoming byte."""
         if self._seen is None:
             return
         beyond = max(0, self._seen.unwritten + self._spent - self._seen.covered)
         self._surely = -1 if self.refusing else (self.free - self._seen.wanted - 2 * beyond) // 3
 
     def room(self, coming: int = 0) -> Room:
-        """In others' terms, when ``coming`` bytes of entries come in: each is written twice."""
+        """Return the disk pressure to report to peers after storing ``incoming_bytes`` of log entries.
+
+        Each entry is written twice: to the Raft log, and again when it is applied.
+        """
         if self._seen is None:
             return Room.PLENTY
         if self._full or not self.has(2 * coming, stays=False):
@@ -131,10 +148,10 @@ class DiskSpace:
         return Room.PLENTY if self._plenty else Room.ENOUGH
 
     def spares(self, coming: int) -> bool:
-        """Whether ``coming`` bytes of entries may come in though there is no room: what a group cannot do without.
+        """Return whether a full disk can still store ``incoming_bytes`` of entries that consensus needs.
 
-        All that memtables hold, and those, must find room when it is written out, and an eighth of what is wanted be
-        left beyond that: a flush that fails ends the node.
+        A failed flush stops the node. The memtables, including these entries, must therefore fit on the disk with an
+        eighth of the reserve to spare.
         """
         if self._seen is None:
             return True
@@ -143,10 +160,11 @@ class DiskSpace:
     def __str__(self) -> str:
         if self._seen is None:
             return "in memory"
-        return f"{max(0, self.free) // MIB} of {self._seen.size // MIB} MiB free, {self._seen.wanted // MIB} wanted"
+        free_mib, size_mib = max(0, self.free) // MIB, self._seen.size // MIB
+        return f"{free_mib} of {size_mib} MiB free, {self._seen.wanted // MIB} MiB reserve"
 
     def metrics(self) -> Mapping[str, int]:
-        """By name: bytes, and whether appends are refused."""
+        """Return the disk gauges by name. The result is empty for an in-memory store."""
         if self._seen is None:
             return {}
         free = max(0, self.free)

@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 MAINTENANCE_INTERVAL_S = 1.0
 RECORD_TIME_INTERVAL_S = 10.0
-"""The most cluster time that a killed node can lose. Sliding TTLs then end this much later, never earlier."""
+"""Upper bound on the cluster time that a crash can lose. Sliding TTLs then expire this much later, never earlier."""
 
 
 class Driver:
@@ -111,7 +111,7 @@ class Driver:
             await self._ready_loop.wait_until_elected()
 
     async def wait_until_serving(self) -> None:
-        """Wait until there is a leader and this node has caught up. A removed node waits forever."""
+        """Wait until there is a leader and this node has caught up. On a removed node, this never returns."""
         while True:
             try:
                 await self.group.read_barrier()
@@ -124,9 +124,10 @@ class Driver:
                 return
 
     async def run_maintenance(self) -> None:
-        """Run periodic upkeep until cancelled.
+        """Run periodic maintenance until cancelled.
 
-        Run this from ``start`` on, even before the node serves: it times out requests and notices freed disk space.
+        Run this as soon as ``start`` is called, even before the node serves requests: it times out requests and detects
+        freed disk space.
         """
         await asyncio.gather(self._maintain(), self._record_time())
 
@@ -141,7 +142,7 @@ class Driver:
             self._ready_loop.reclaim_space()
             self._ready_loop.check_disk()
             disk_pressure.check()
-            if self.replica.is_sole_member:  # A single member gets no ticks, which do this otherwise.
+            if self.replica.is_sole_member:  # A sole member gets no ticks, which normally do this.
                 self.replica.proposer.update_feature_level(self.group.cluster_time_ms())
 
     async def _record_time(self) -> None:
@@ -152,8 +153,8 @@ class Driver:
     def give_up_overdue(self, *, ends: bool = False) -> None:
         """Fail requests that have waited longer than ``Limits.proposal_timeout_s``.
 
-        With ``ends``, fail all requests because the node is about to exit. A client that gets no response would retry,
-        and its write could be stored twice.
+        With ``exiting``, fail all requests because the node is about to exit. A client that gets no response would
+        retry, and its write could be stored twice.
         """
         now_ms = self.clock.steady_ms()
         if ends:
@@ -166,7 +167,7 @@ class Driver:
         self._removal.begin_shutdown()
 
     async def drain(self) -> None:
-        """Reject new proposals, record the cluster time, and wait up to ``Limits.drain_timeout_s`` for open writes."""
+        """Reject new proposals, record the cluster time, and wait up to ``Limits.drain_timeout_s`` for writes."""
         await self._ready_loop.drain(self._limits.drain_timeout_s)
 
     def close(self) -> bool:

@@ -14,7 +14,7 @@ from durable_streams_cluster.replica.read_barrier import Barrier
 from durable_streams_cluster.streams.commands import Command
 
 CUT_OFF_TICKS = 300
-"""A node that knows no leader for this long assumes that it is partitioned and that other nodes can serve."""
+"""After this many ticks without a leader, a node assumes that it is partitioned and that other nodes can serve."""
 _FAILED = "this node has failed and is stopping"
 
 
@@ -76,7 +76,7 @@ class GroupHandle:
         return answer
 
     async def read_barrier(self, path: str | None = None, *, renews: bool = False) -> None:
-        """Wait until ``view`` includes every write that was acknowledged before this call.
+        """Wait until ``view`` includes every write that was acknowledged before this call (Raft read index).
 
         Args:
             path: The stream to be read, if it has a deadline. The leader first expires it if it is due.

@@ -1,8 +1,8 @@
 """The Ready loop: step the replica and execute its effects in the order that the ``replica`` package requires.
 
-At most one sync and one log entry are in flight (see ``Proposer.is_batching``). Input that arrives meanwhile shares the
-next step's batch. Under load, the latency of a quorum's disks therefore sets the batch size, and an idle node responds
-after a single sync.
+At most one fsync and one log entry are in flight (see ``Proposer.is_batching``). Input that arrives meanwhile shares
+the next step's batch (group commit). Under load, the latency of a quorum's disks therefore sets the batch size, and an
+idle node responds after a single fsync.
 """
 
 import asyncio
@@ -17,6 +17,7 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.driver.admission import Admission, NodeEffects, NodeReplica, PendingWrite
 from durable_streams_cluster.driver.disk_io import Disk, StorageMaintenance, SyncScheduler
 from durable_streams_cluster.driver.disk_space import DiskSpace
+from durable_streams_cluster.driver.event_logging import log_event
 from durable_streams_cluster.driver.scheduler import StepScheduler, call_in_slices
 from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.driver.write_tracing import WriteTracer
@@ -33,7 +34,7 @@ from durable_streams_cluster.transport.interface import Transport
 log = logging.getLogger(__name__)
 
 MAX_QUEUED_MESSAGES = 1000
-"""Peer messages that are queued while the store is stalled."""
+"""Maximum number of peer messages to queue while the store is stalled."""
 MAX_EAGER_COMPLETIONS = 64
 """Up to this many writes are completed before a step's messages are sent."""
 STALL_RETRY_S = 0.005
@@ -58,7 +59,7 @@ class LeaderHooks(Protocol):
 class ReadyLoop:
     """The only caller of ``Replica.step``, and the only writer of the store.
 
-    Other components queue input on the replica and then ask for a step. They learn of results by subscribing to events.
+    Other components queue input on the replica and then schedule a step. They subscribe to events to learn the results.
 
     Attributes:
         failure: The fatal error that stopped the loop, if any.
@@ -153,9 +154,10 @@ class ReadyLoop:
         self.failure = error if isinstance(error, StorageError) else StorageError(f"{type(error).__name__}: {error}")
         self.stop()
         if isinstance(error, CorruptData):  # The remedy depends on the cluster size; the exit message gives it.
-            log.critical("fatal error; stopping this node: %s", error.finding)
+            log.critical("fatal error; stopping this node", extra={"fields": {"error": error.finding}})
         else:
-            log.critical("fatal error; stopping this node: %s", self.failure, exc_info=error)
+            fields = {"error": str(self.failure)}
+            log.critical("fatal error; stopping this node", extra={"fields": fields}, exc_info=error)
         self._notify_if_idle()
         finish(self._elected)
         self._on_fatal(self.failure)
@@ -212,7 +214,7 @@ class ReadyLoop:
         self._admission.abandon(abandoned, reason)
         self._notify_if_idle()
 
-    # Storage upkeep
+    # Storage maintenance
 
     def sync_if_idle(self) -> None:
         """Sync an idle node's last writes, and run a flush that is due although nothing is being written.
@@ -310,7 +312,7 @@ class ReadyLoop:
 
     def _dispatch(self, effects: NodeEffects, hooks: LeaderHooks) -> None:
         for event in effects.events:
-            log.info("%s", event)
+            log_event(event)
             for listener in self._listeners:
                 listener(event)
         for change in effects.changes:
@@ -365,7 +367,7 @@ class ReadyLoop:
             finish(self._idle)
 
     def _stall(self, effects: NodeEffects) -> None:
-        """Close admission and retry the same effects later. The store wrote nothing of the batch."""
+        """Apply backpressure and retry the same effects later. The store wrote no part of the batch."""
         now_ms = self._clock.steady_ms()
         if self._stalled is None:
             self._stalled_since_ms = now_ms

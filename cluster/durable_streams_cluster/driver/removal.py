@@ -1,10 +1,10 @@
-"""Behavior of a node that was removed from its cluster, or replaced under its name.
+"""Behavior of a node that was removed from its cluster, or replaced by another instance with the same name.
 
-A removed node hears from no leader, so it rejects every request at once and its shutdown waits for nothing. The process
-keeps running and the data is kept; stopping the one and wiping the other is left to the operator.
+No leader contacts a removed node, so the node rejects every request at once and does not wait for writes at shutdown.
+The process keeps running and keeps its data until the operator stops it and wipes the data directory.
 
-Removal is final: a committed removal is never reverted, and an instance ID never returns (``raft.membership``). The
-node learns of it by applying the change, or from a peer that has applied it.
+Removal is final: a committed removal is never reverted, and an instance ID is never reused (``raft.membership``). The
+node learns of its removal by applying the change, or from a peer that has applied it.
 """
 
 import logging
@@ -17,7 +17,7 @@ from durable_streams_cluster.replica.effects import ReplicaEvent
 
 log = logging.getLogger(__name__)
 
-REMOVED = "this node was removed from its cluster, and stores and shows nothing more: ask another one"
+REMOVED = "this node was removed from its cluster and no longer serves requests; use another node"
 """The error for clients. Nothing was stored."""
 _END_OF_TIME_MS = 1 << 63
 
@@ -55,10 +55,13 @@ class Removal:
             return
         self.is_removed = True
         self.notice = (
-            f"removed from the cluster, as {source} says; its data is kept. Next step: stop this node; to let "
+            f"removed from the cluster (reported by {source}); its data is kept. Next step: stop this node; to let "
             f"it join again, empty {self._data_dir} and start it with --join"
         )
-        log.warning("this node was %s", self.notice)
+        log.warning(
+            "this node was removed from the cluster; stop it, or empty its data directory and restart it with --join",
+            extra={"fields": {"reported_by": source, "data_dir": self._data_dir}},
+        )
         self._abandon_requests()
 
     def begin_shutdown(self) -> None:
@@ -73,7 +76,7 @@ class Removal:
 
     def _check(self, removed: tuple[int, ...]) -> None:
         if self._replica.identity.instance_id in removed:
-            self.mark_removed("its own log")
+            self.mark_removed("the local log")
 
     def _abandon_requests(self) -> None:
         """Fail the waiting reads, and the writes that were never sent to a leader.

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 
 SLICE = 50
-"""Live readers that are woken before yielding to the event loop; this takes about 4 ms."""
+"""Number of live readers to wake before yielding to the event loop. Waking them takes about 4 ms."""
 
 
 class StepScheduler:

@@ -1,4 +1,4 @@
-"""The machine's wall clock, believed with care: it decides when a stream with Stream-Expires-At ends."""
+"""Protection against jumps of the wall clock, which decides when a stream with Stream-Expires-At expires."""
 
 import logging
 
@@ -6,36 +6,36 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.replica.cluster_time import Now
 
 JUMP_MS = 5_000
-"""A wall clock that gained more than this on the steady clock did not run: it was set."""
+"""A larger change of the wall clock relative to the monotonic clock counts as a jump rather than drift."""
 PATIENCE_MS = 600_000
-"""A clock that was set wrong is mostly set right within this; one that still shows the same is believed then."""
+"""Time for which a jump must persist before it is trusted. A wrongly set clock is usually corrected sooner."""
 
 log = logging.getLogger(__name__)
 
 
 class WallClock:
-    """Wall time for expiry. What is deleted too late can be deleted later; what is deleted early is gone.
+    """Filter that delays forward jumps of the wall clock, because a stream that expires early cannot be restored.
 
-    So a step back is followed at once, and a step forward only after ``PATIENCE_MS``: until then time goes on as if
-    nothing had happened. The way back from a step that was undone sooner is no step. What the clock showed when the
-    process started is believed, there being nothing to hold it against.
+    A backward jump takes effect at once. A forward jump takes effect only after ``GRACE_PERIOD_MS``; until then, time
+    advances with the monotonic clock. Undoing a backward jump within the grace period does not count as a forward jump.
+    The reading at process start is trusted, because there is nothing to compare it with.
     """
 
     def __init__(self, steady_ms: int, wall_ms: int) -> None:
         self._ahead_ms = wall_ms - steady_ms
-        """Wall minus steady time, as it was last for long."""
+        """The trusted difference between wall time and monotonic time."""
         self._doubted_since_ms: int | None = None
         self._doubted_gain_ms = 0
-        """How far it was set forward then: one that is set again meanwhile is doubted anew."""
+        """The size of the untrusted forward jump. Another jump restarts the grace period."""
         self._behind_since_ms: int | None = None
 
     @property
     def doubted(self) -> bool:
-        """Whether the machine's clock was set forward and is not believed yet."""
+        """Whether the system clock has jumped forward and is not trusted yet."""
         return self._doubted_since_ms is not None
 
     def believe(self, steady_ms: int, wall_ms: int) -> int:
-        """Unix milliseconds to expire by, the two clocks showing what is given."""
+        """Return the Unix time in milliseconds to use for expiry, given the current readings of both clocks."""
         gained_ms = wall_ms - steady_ms - self._ahead_ms
         if gained_ms <= JUMP_MS:
             self._doubted_since_ms = None
@@ -46,13 +46,11 @@ class WallClock:
         if self._doubted_since_ms is None or abs(gained_ms - self._doubted_gain_ms) > JUMP_MS:
             self._doubted_since_ms, self._doubted_gain_ms = steady_ms, gained_ms
             log.warning(
-                "the wall clock was set forward by %d s; no Stream-Expires-At is taken for passed because of that in "
-                "the next %d min. Next step: check the machine's time service.",
-                gained_ms // 1000,
-                PATIENCE_MS // 60_000,
+                "wall clock jumped forward; ignoring the jump for Stream-Expires-At, check the system's time service",
+                extra={"fields": {"jump_s": gained_ms // 1000, "grace_period_s": PATIENCE_MS // 1000}},
             )
         if steady_ms - self._doubted_since_ms >= PATIENCE_MS:
-            log.warning("the wall clock is believed again, %d s further", gained_ms // 1000)
+            log.warning("wall clock jump persisted; trusting it", extra={"fields": {"jump_s": gained_ms // 1000}})
             self._ahead_ms += gained_ms
             self._doubted_since_ms = None
             return wall_ms

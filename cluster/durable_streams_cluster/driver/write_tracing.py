@@ -1,9 +1,15 @@
-"""The way of single writes through a node, as spans. Only where traces are asked for.
+"""Tracing spans for individual writes. This module is used only if tracing is enabled.
 
-A turn knows nothing of single writes: after each, what it did is read off the log. So ``propose`` lasts until a write
-is in an entry, ``replicate`` until a majority has that, ``sync`` until this node's disk has, and ``apply`` until
-readers see it and the answer is told. A node that does not lead hands writes to the leader, and hears of them when they
-are applied: there, ``replicate`` is all of that.
+A replica step does not track individual writes, so the tracer infers their progress from the log's indexes after each
+step. A write has four child spans:
+
+- ``propose`` ends when the write is in a log entry.
+- ``replicate`` ends when a quorum has stored that entry.
+- ``sync`` ends when the entry is durable on this node.
+- ``apply`` ends when readers can see the write and its future is resolved.
+
+A follower forwards a write to the leader and learns the outcome only by applying it. On a follower, ``replicate``
+therefore covers everything after ``propose``.
 """
 
 from functools import partial
@@ -19,20 +25,21 @@ if TYPE_CHECKING:
 
 
 class _Write:
-    __slots__ = ("index", "span", "steps")
+    __slots__ = ("index", "span", "stages")
 
-    def __init__(self, span: "Span", steps: "dict[str, Span]") -> None:
+    def __init__(self, span: "Span", stages: "dict[str, Span]") -> None:
         self.span = span
-        self.steps = steps
-        """Those under way, by name."""
+        self.stages = stages
+        """The open child spans, by name."""
         self.index = Index(0)
-        """Of its entry, or of a later one that was made in the same turn; 0: another node leads."""
+        """Index of the write's entry, or of a later entry from the same step; 0 on a follower."""
 
     def end(self, name: str) -> bool:
-        step = self.steps.pop(name, None)
-        if step is not None:
-            step.end()
-        return step is not None
+        """End a child span, and return whether it was open."""
+        stage = self.stages.pop(name, None)
+        if stage is not None:
+            stage.end()
+        return stage is not None
 
 
 class WriteTracer:
@@ -42,11 +49,11 @@ class WriteTracer:
         self._replica = replica
         self._traces = traces
         self._proposed: list[_Write] = []
-        """In no entry yet."""
+        """Writes that have been neither appended nor forwarded."""
         self._given: list[_Write] = []
 
     def trace(self, command: Command, answer: Answer) -> None:
-        """Follow a write from now on, if whoever asks for it keeps a trace."""
+        """Start tracing a write if the caller's trace is sampled."""
         attributes = {"durable_streams.path": command.path, "durable_streams.node": self._replica.identity.node}
         span = self._traces.operation(type(command).__name__.lower(), attributes)
         if span is not None:
@@ -55,11 +62,11 @@ class WriteTracer:
             answer.then(partial(self._told, write))
 
     def after_step(self) -> None:
-        """A turn was taken."""
+        """Advance the spans of all traced writes after a replica step."""
         if self._proposed:
             proposed, self._proposed = self._proposed, []
-            if self._replica.has_unsent_writes:  # Some of them; others are answered already.
-                self._proposed = [write for write in proposed if write.steps]
+            if self._replica.has_unsent_writes:  # It is unknown which ones, so keep all that are not resolved yet.
+                self._proposed = [write for write in proposed if write.stages]
             else:
                 for write in proposed:
                     self._give(write)
@@ -68,22 +75,22 @@ class WriteTracer:
         log = self._replica.core.log
         for write in self._given:
             if write.index and write.index <= log.committed and write.end("replicate"):
-                write.steps["apply"] = self._traces.step("apply", write.span)
+                write.stages["apply"] = self._traces.step("apply", write.span)
             if write.index <= log.durable:
                 write.end("sync")
-        self._given = [write for write in self._given if write.steps]
+        self._given = [write for write in self._given if write.stages]
 
     def _give(self, write: _Write) -> None:
         if not write.end("propose"):
-            return  # It was given up.
-        write.steps["replicate"] = self._traces.step("replicate", write.span)
+            return  # The write was abandoned.
+        write.stages["replicate"] = self._traces.step("replicate", write.span)
         if self._replica.is_leader:
             write.index = self._replica.core.log.last
-            write.steps["sync"] = self._traces.step("sync", write.span)
+            write.stages["sync"] = self._traces.step("sync", write.span)
         self._given.append(write)
 
     def _told(self, write: _Write, told: Told) -> None:
-        for name in ("propose", "replicate", "apply"):  # A majority may have synced before this node's own disk.
+        for name in ("propose", "replicate", "apply"):  # "sync" stays open: a quorum may fsync before this node does.
             write.end(name)
         if isinstance(told, Exception):
             write.span.record_exception(told)

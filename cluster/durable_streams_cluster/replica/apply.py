@@ -1,4 +1,4 @@
-"""Committed entries become state, outcomes and wakes; the same on every replica."""
+"""Deterministic application of committed entries to the stream state machine."""
 
 from collections.abc import Iterator
 from typing import Generic, cast
@@ -15,15 +15,15 @@ from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import state_machine
 from durable_streams_cluster.streams.commands import Append, Command, Stamp
 
-AT_ONCE = 10_000
-"""Keys that are written or deleted in one turn, about: some 50 ms. An entry of 30 KiB can delete 60,000."""
+MAX_KEYS_PER_STEP = 10_000
+"""Approximate limit on the keys written or deleted in one step (about 50 ms). A 30 KiB entry can delete 60,000 keys."""
 
 
 class Applier(Generic[W]):
-    """Of one group."""
+    """Applier of committed entries, which stages state changes and collects outcomes and notifications."""
 
     def __init__(self, store: StreamStore, own: Proposals[W], levels: Levels) -> None:
-        """``own`` are the writes that wait here for their outcome."""
+        """Create an applier that resolves the local ``proposals`` as their commands are applied."""
         self._store = store
         self._levels = levels
         self._own = own
@@ -31,19 +31,19 @@ class Applier(Generic[W]):
         self.hashes = Hashes()
 
     def restart(self, sessions: dict[int, Session]) -> None:
-        """A snapshot took the place of what was applied."""
+        """Reset the sessions and hashes after a snapshot has replaced the state."""
         self.sessions = Sessions(sessions)
         self.hashes = Hashes()
 
     def apply(self, effects: Effects[W], entries: tuple[Entry, ...]) -> int:
-        """Apply in order, one at least, until much is to be written; and stage how far that came.
+        """Apply entries in order until the batch is full, and stage the new applied index.
 
         Returns:
-            How many were applied.
+            The number of entries applied, which is at least one.
 
         Raises:
-            CorruptData: an entry cannot be read.
-            FromNewerBuild: an entry needs a newer build.
+            CorruptData: An entry cannot be decoded.
+            FromNewerBuild: An entry needs a newer build.
         """
         done = 0
         for entry in entries:
@@ -58,7 +58,7 @@ class Applier(Generic[W]):
                 self._store.know_members(effects.batch, decode(entry.data))
             self.hashes.end_of(entry.index)
             done += 1
-            if len(effects.batch.ops) > AT_ONCE:
+            if len(effects.batch.ops) > MAX_KEYS_PER_STEP:
                 break
         newest, sessions = entries[done - 1], self.sessions.changes()
         level = self._levels.applied
@@ -85,14 +85,17 @@ class Applier(Generic[W]):
         self.hashes.applied(did)
 
     def _runs(self, entry: Entry) -> Iterator[list[tuple[Command, PendingProposal[W] | None]]]:
-        """The commands of an entry, and who waits here for their outcome: appends to one path in a row together."""
+        """Yield an entry's new commands in groups, each command paired with its local proposal, if any.
+
+        Consecutive appends to the same path form one group. Every other command is a group of its own.
+        """
         here, sessions, index = self._own.incarnation, self.sessions, entry.index
         run: list[tuple[Command, PendingProposal[W] | None]] = []
         path = None
         for proposal in decode_proposals(entry.data):
             incarnation, sequence = proposal.origin.incarnation, proposal.origin.sequence
             if not sessions.is_new(incarnation, sequence):
-                continue  # Proposed twice, by an origin that did not know; the first one was applied and answered.
+                continue  # A retransmitted duplicate. The first copy was already applied and resolved.
             sessions.applied(incarnation, sequence, index)
             command = proposal.command
             goes_to = command.path if type(command) is Append else None

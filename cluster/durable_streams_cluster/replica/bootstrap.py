@@ -1,13 +1,19 @@
-"""How a cluster begins exactly once, from the names that each of its first members was given (DESIGN: Identity).
+"""Cluster bootstrap: form a new cluster exactly once from ``--initial-cluster`` (DESIGN: Identity).
 
-An empty directory may be one that was wiped: what it promised is forgotten, and if it voted again, an acknowledged
-append could be lost. So nobody votes before all have said that they are empty, too, each has put on record which
-directories (``incarnation``) that were, and each has said so. Then the cluster is begun. Whoever comes later under a
-name of the record with another directory is told that there is a cluster, and may join it like anybody else.
+An empty data directory may be one that was wiped. It has then forgotten its votes and acknowledgements, and if it voted
+again, an acknowledged append could be lost. Bootstrap therefore has two phases, and no node votes before both are
+complete:
 
-Why two steps: if each began as soon as it has heard all others, n1 and n2 could begin and acknowledge something, n2 be
-wiped, and its new directory and n3, which both heard n1 when it had not begun, begin another cluster without it. With
-the record on every disk first, n1 begins only after n3 has it, and n3 waits for a record of n1 that never comes.
+1. Every founding member reports that it is empty, together with its instance ID.
+2. Every founding member persists the resulting member list and reports that it has done so.
+
+A node that later appears with a founding member's name but another instance ID learns that the cluster exists. It can
+then join like any other new node.
+
+One phase is not enough. If each node started as soon as it had heard from all others, n1 and n2 could start and
+acknowledge a write, and n2 could then be wiped. The new n2 and n3, which both have reports from before n1 started,
+would form a second cluster without that write. With two phases, n1 starts only after n3 has persisted the first member
+list, and n3 waits in vain for n1 to report the second one.
 """
 
 from collections.abc import Mapping
@@ -20,48 +26,48 @@ from durable_streams_cluster.raft import Member
 
 
 class Said(msgspec.Struct, frozen=True):
-    """What a node says of itself to whoever asks."""
+    """The bootstrap state that a node reports to its peers."""
 
     node: NodeId
     incarnation: int
     cluster: str = ""
-    """Which it belongs to; empty: to none yet."""
+    """The cluster ID; empty if the node has none yet."""
     record: tuple[Member, ...] = ()
-    """The first members, as it has put them on record; none of one that joined later, or that is empty."""
+    """The founding members that the node has persisted; empty if it has not done so yet, or if it joined later."""
     begun: bool = False
-    """Whether it knows that all of them have this record: it takes part, or did."""
+    """Whether the node knows that all founding members have persisted this list. It then participates in Raft."""
     initial: tuple[tuple[NodeId, str], ...] = ()
-    """The names and addresses that it was given."""
+    """The names and addresses from the node's ``--initial-cluster``."""
     members: tuple[Member, ...] = ()
-    """Who belongs to its cluster, said to one that was taken into it and may not know yet."""
+    """The current members. Sent to a node that was added to the cluster and may not know it yet."""
 
 
 class Wait(msgspec.Struct, frozen=True):
-    """Ask again; ``whom`` is missing."""
+    """Action: poll the peers again, because the ``missing`` ones have not sent the required report."""
 
     whom: tuple[NodeId, ...]
 
 
 class Record(msgspec.Struct, frozen=True):
-    """Put this on record, durably, before anything else is said."""
+    """Action: persist these founding members before sending any further report."""
 
     members: tuple[Member, ...]
 
 
 class Begin(msgspec.Struct, frozen=True):
-    """All have the record: note that, durably, and take part."""
+    """Action: persist that bootstrap is complete and start Raft. All founding members have the same member list."""
 
 
 class JoinInstead(msgspec.Struct, frozen=True):
-    """There is a cluster already, and this directory is not part of it."""
+    """Action: join an existing cluster, of which this data directory is not a founding member."""
 
     cluster: str
     by: NodeId
-    """Who said so."""
+    """The node that reported the cluster."""
 
 
 class Disagree(msgspec.Struct, frozen=True):
-    """This cannot come to an end. The text is for people, and says what to do."""
+    """Action: report a misconfiguration that blocks bootstrap. ``text`` tells the operator how to fix it."""
 
     text: str
 
@@ -70,16 +76,22 @@ Step = Wait | Record | Begin | JoinInstead | Disagree
 
 
 def cluster_of(record: tuple[Member, ...]) -> str:
-    """The name of the cluster that is begun with this record: no other one has it."""
+    """Return the unique ID of the cluster that has these founding members."""
     text = "\n".join(f"{each.node} {each.incarnation}" for each in record)
     return "c-" + blake2b(text.encode(), digest_size=8).hexdigest()
 
 
 class Bootstrap:
-    """One first member's part, until it is over."""
+    """State machine that takes one founding member through bootstrap."""
 
     def __init__(self, own: Member, initial: Mapping[NodeId, str], record: tuple[Member, ...] = ()) -> None:
-        """``initial``: the peer listener of each first member; ``record``: what is on this disk's record."""
+        """Start or resume bootstrap.
+
+        Args:
+            own: This node.
+            initial: The peer address of each founding member.
+            record: The member list that an earlier run persisted, if any.
+        """
         assert own.node in initial
         self._own = own
         self._initial = dict(sorted(initial.items()))
@@ -88,47 +100,47 @@ class Bootstrap:
 
     @property
     def said(self) -> Said:
-        """What to tell the others."""
+        """The report to send to the peers."""
         cluster = cluster_of(self._record) if self._record else ""
         initial = tuple(self._initial.items())
         return Said(self._own.node, self._own.incarnation, cluster, self._record, begun=False, initial=initial)
 
     @property
     def others(self) -> dict[NodeId, str]:
-        """Whom to ask, and where."""
+        """The addresses of the other founding members, by name."""
         return {node: address for node, address in self._initial.items() if node != self._own.node}
 
     def hear(self, said: Said) -> bool:
-        """Another member says this of itself; whether that is news."""
+        """Record a peer's report, and return whether it is new. Reports from unknown nodes are ignored."""
         if said.node not in self.others or self._heard.get(said.node) == said:
             return False
         self._heard[said.node] = said
         return True
 
     def recorded(self, members: tuple[Member, ...]) -> None:
-        """What ``Record`` asked for is durable. What the others said before counts no more.
+        """Confirm that a ``PersistMembers`` action is durable, and discard all earlier reports.
 
-        Two processes may run as n2. Were it otherwise, n1 could begin with the one, by a word that n3 gave before it
-        put the other on record, and n3 with that.
+        Earlier reports are unsafe because two processes may both run as n2. n1 could then start with one of them, based
+        on a report that n3 sent before it persisted the other, while n3 starts with the other.
         """
         self._record = members
         self._heard.clear()
 
     def turned_away(self, by: NodeId) -> None:
-        """The cluster of ``by`` did not take this node in: another one that was heard of is next."""
+        """Record that the cluster of ``peer`` rejected the join, so that any other known cluster is tried next."""
         if by in self._heard:
             self._heard[by] = self._heard.pop(by)
 
     def step(self) -> Step:
-        """What to do now."""
+        """Return the next action, based on the reports received so far."""
         for said in self._heard.values():
             if said.begun:
                 return self._late(said)
         for said in self._heard.values():
             if said.initial and said.initial != tuple(self._initial.items()):
                 return Disagree(
-                    f"{said.node} was given other members ({_listed(said.initial)}) than this node "
-                    f"({_listed(tuple(self._initial.items()))}). Next step: give all the same --initial-cluster"
+                    f"the initial cluster of {said.node} ({_listed(said.initial)}) differs from that of this node "
+                    f"({_listed(tuple(self._initial.items()))}). Next step: use the same --initial-cluster on all nodes"
                 )
         missing = tuple(node for node in self.others if node not in self._heard)
         if missing:
@@ -136,17 +148,25 @@ class Bootstrap:
         everyone = {self._own.node: self._own.incarnation, **{s.node: s.incarnation for s in self._heard.values()}}
         record = tuple(Member(node, everyone[node], address) for node, address in self._initial.items())
         if len({each.incarnation for each in record}) < len(record):
-            return Disagree("two members have the same data directory, or a copy of it. Next step: empty one of them")
+            return Disagree(
+                "two members have the same instance ID, so one data directory is a copy of the other. "
+                "Next step: empty one of them"
+            )
         if record != self._record:
             return Record(record)
         waiting = tuple(said.node for said in self._heard.values() if said.record != record)
         return Wait(waiting) if waiting else Begin()
 
     def _late(self, said: Said) -> Step:
-        """Another member has begun. It did so only after each of its record had it, so this one did, if it is of it."""
+        """Return the next action when a peer has already completed bootstrap.
+
+        The peer did so only after all of its founding members had persisted the list. If this node is on that list, it
+        has therefore persisted it too.
+        """
         if not any(each.node == self._own.node and each.incarnation == self._own.incarnation for each in said.record):
             return JoinInstead(said.cluster, said.node)
-        # It may have put another one on record since, with a member that was wiped in between: none has begun with it.
+        # This node may have persisted another list since, because a member was wiped. No node has started with that
+        # list.
         return Begin() if said.record == self._record else Record(said.record)
 
 

@@ -1,20 +1,20 @@
-"""Cluster time: what windows and retention count on. Leaders stamp it into the log (DESIGN: Time)."""
+"""Cluster time: the clock for TTLs and retention, which the leader stamps on log entries (DESIGN: Time)."""
 
 from typing import NamedTuple
 
 
 class Now(NamedTuple):
-    """The node's clocks at the start of a turn, milliseconds (``common.clock.Clock``)."""
+    """Readings of the node's clocks at the start of a step, in milliseconds (``common.clock.Clock``)."""
 
     steady_ms: int
     wall_ms: int
 
 
 class ClusterTime:
-    """The newest time that is known plus the steady time since; a wall clock that jumps moves nothing.
+    """The latest known cluster time plus the monotonic time elapsed since. Wall clock jumps have no effect.
 
-    What a follower knows is renewed by each heartbeat. By its own clock alone, which is a little faster or slower than
-    the leader's, it would be seconds ahead after a day, and end every window too early once it leads.
+    Each heartbeat resynchronizes a follower. Its own clock runs slightly faster or slower than the leader's, so it
+    could otherwise be seconds ahead after a day, and would expire every TTL early once it became the leader.
     """
 
     def __init__(self, base_ms: int, now: Now) -> None:
@@ -23,15 +23,15 @@ class ClusterTime:
         self._heard_ms = 0
 
     def at(self, now: Now) -> int:
-        """Milliseconds."""
+        """Return the cluster time at ``now``, in milliseconds."""
         return self._base_ms + max(0, now.steady_ms - self._steady_ms)
 
     def begin_at(self, base_ms: int, now: Now) -> None:
-        """It is ``base_ms`` now."""
+        """Set the cluster time at ``now`` to ``base_ms``."""
         self._base_ms, self._steady_ms = base_ms, now.steady_ms
 
     def hear(self, cluster_ms: int, now: Now) -> None:
-        """The newest that leaders told is ``cluster_ms``."""
+        """Adopt a time reported by a leader, if it is newer than all earlier reports."""
         if cluster_ms > self._heard_ms:
             self._heard_ms = cluster_ms
             self.begin_at(cluster_ms, now)

@@ -1,8 +1,8 @@
-"""Changes of the membership at the leader: one after the other, each when it is safe and wise (DESIGN: Identity).
+"""Configuration changes on the leader, one at a time (DESIGN: Identity).
 
-The Raft core says whether a change is allowed, ``raft.membership`` what follows from it; here is what else is asked of
-one: a learner that is promoted has caught up, and afterwards there is a majority of voters that are heard from. What
-cannot be done at once because another change is under way waits.
+The Raft core decides whether a change is safe, and ``raft.membership`` computes the new membership. This module adds
+two availability checks: a learner must have caught up before it is promoted, and a majority of the resulting voters
+must be responsive. A request waits in a queue while another change is in flight.
 """
 
 from collections import deque
@@ -31,26 +31,28 @@ from durable_streams_cluster.raft.quorum import majority
 from durable_streams_cluster.replica.cluster_time import Now
 
 LAG_TICKS = 20
-"""A learner has caught up when it holds what the log held so long ago, a second, ..."""
-STEADY_TICKS = 100
-"""... at each tick of so long, five seconds. Those at which it is not heard do not count."""
+"""A learner is caught up if it has every entry that the leader had this many ticks (one second) ago."""
+CATCH_UP_TICKS = 100
+"""A learner must stay caught up for this many ticks (five seconds). Ticks while it is unresponsive do not count."""
 HEARD_TICKS = 10
-"""Who has not answered for half a second, three heartbeats, is not counted on."""
-GONE_TICKS = 600
-"""Who asks for the name of a member from another address may be somebody else, who was given a wrong one, and that
-member is only being started anew: for half a minute the name is its own."""
+"""A member is unresponsive after this many ticks (half a second, or three heartbeats) without a response."""
+REPLACE_TIMEOUT_TICKS = 600
+"""Ticks (30 seconds) for which a member must be silent before a node at another address may take over its name.
+
+The joining node may be misconfigured while the real member is only restarting.
+"""
 PATIENCE_TICKS = 60
-"""So long, three seconds, a change waits for voters that are not heard: a leader that is new hears them soon."""
+"""Ticks (three seconds) for which a change waits for unresponsive voters. A new leader hears from them sooner."""
 MAX_ASKED = 32
-"""Changes that wait."""
+"""Maximum number of queued requests."""
 
 
 class Join(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """An empty node asks to be a member: as a learner, that rises if it says so.
+    """Request from an empty node to be added as a learner, with automatic promotion if ``member`` asks for it.
 
-    A member of the same name that is silent goes first: this is its node with another data directory. It makes no
-    difference to those that are left, who had to do without it already. From another address it has to be silent for
-    longer (``GONE_TICKS``), or to be removed by somebody.
+    An unresponsive member with the same name is removed first, because the joining node is that member with a new data
+    directory. This costs no availability, since the cluster was already running without it. If the addresses differ,
+    the member must have been silent for ``REPLACE_TIMEOUT_TICKS``, or an operator must remove it.
     """
 
     member: Member
@@ -60,16 +62,13 @@ Wish = Change | Join
 
 
 Result = Membership | Objection | None
-"""The membership that a wish led to, committed; why not; None: nobody knows, for this node leads no more."""
+"""The committed membership, the reason for a rejection, or None (outcome unknown) if the leader stepped down."""
 
 
 class MembershipApplied(msgspec.Struct, frozen=True):
-    """This one is committed: it is not taken back any more."""
+    """Event: a membership was committed and applied, so it can no longer be reverted."""
 
     membership: Membership
-
-    def __str__(self) -> str:
-        return f"committed: members are {', '.join(self.membership.nodes)}"
 
 
 ResultCallback: TypeAlias = Callable[[Result], None]
@@ -77,34 +76,34 @@ ResultCallback: TypeAlias = Callable[[Result], None]
 
 
 class Answered(msgspec.Struct, frozen=True):
-    """What became of a wish."""
+    """The result of a configuration change request, with the request's token."""
 
     token: ResultCallback
     result: Result
 
 
 class Members:
-    """Of one group; it does nothing while the node follows."""
+    """Queue and validator of configuration changes, which also promotes learners. It is idle on a follower."""
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._asked: deque[tuple[Wish, ResultCallback]] = deque()
         self._proposed: tuple[EntryId, ResultCallback | None] | None = None
-        """What is under way, and for whom; that of a step on the way to a wish is for nobody."""
+        """The change in flight and its token. Intermediate changes and automatic promotions have no token."""
         self._ends: deque[Index] = deque(maxlen=LAG_TICKS)
-        """Where the log ended, tick by tick."""
+        """The log's last index at each of the recent ticks."""
         self._steady: dict[NodeId, int] = {}
-        """For how many ticks each learner has been close behind, since it last was not."""
+        """The number of ticks for which each learner has been caught up since it last lagged."""
         self._unheard_ticks = 0
-        """For how long what was asked first has waited for voters that are not heard, ..."""
+        """The number of ticks for which the first queued request has waited for unresponsive voters."""
         self._is_held = False
-        """... and whether it was tried since the last tick."""
+        """Whether that request was already tried since the last tick."""
         self._led_ticks = 0
-        """For how long this node has led."""
+        """The number of ticks since this node became the leader."""
         self.answered: list[Answered] = []
 
     def ask(self, wish: Wish, token: ResultCallback) -> None:
-        """Queue a wish; ``answered`` gets its token."""
+        """Queue a request. Its result will appear in ``completions`` with this token."""
         if self._core.role is not Role.LEADER:
             self.answered.append(Answered(token, Objection.NOT_LEADER))
         elif len(self._asked) >= MAX_ASKED:
@@ -113,7 +112,7 @@ class Members:
             self._asked.append((wish, token))
 
     def tick(self) -> None:
-        """Time passed: learners come closer, or fall behind."""
+        """Update the catch-up progress of the learners by one tick."""
         if self._core.role is not Role.LEADER:
             self.drop()
             return
@@ -130,18 +129,18 @@ class Members:
 
     @property
     def has_more(self) -> bool:
-        """Whether ``step`` would do something now: of a node that is alone no message and no tick makes a turn."""
+        """Whether ``step`` has work to do now. A sole member gets no message or tick that would trigger a step."""
         if not self._has_wishes or self._proposed is not None or self._core.objection() is not None:
             return False
         return (bool(self._asked) and not self._is_held) or self._rising() is not None
 
     @property
     def _has_wishes(self) -> bool:
-        """Whether somebody asked, or a learner may rise: each turn wants to know, and hardly ever is it so."""
+        """Whether a request is queued or a learner exists. Every step checks this first, and it is rarely true."""
         return bool(self._asked or self._steady)
 
     def step(self, cluster_ms: int, now: Now) -> None:
-        """Propose what may be proposed: what was asked for, else the promotion of a learner that has caught up."""
+        """Propose the next queued request or, if there is none, the promotion of a learner that has caught up."""
         while self._has_wishes and self._proposed is None and self._core.objection() is None:
             if self._asked and not self._is_held:
                 self._try(*self._asked[0], cluster_ms, now)
@@ -151,14 +150,14 @@ class Members:
                 return
 
     def applied(self, entry: EntryId, membership: Membership) -> None:
-        """An entry with a membership is applied."""
+        """Complete the change in flight if ``entry``, which was just applied, contains it."""
         if self._proposed is not None and self._proposed[0] == entry:
             token, self._proposed = self._proposed[1], None
             if token is not None:
                 self.answered.append(Answered(token, membership))
 
     def drop(self) -> None:
-        """Not leading any more."""
+        """Fail all requests and clear the state, because this node is no longer the leader."""
         if self._proposed is not None and self._proposed[1] is not None:
             self.answered.append(Answered(self._proposed[1], None))
         self.answered += [Answered(token, Objection.NOT_LEADER) for _, token in self._asked]
@@ -168,7 +167,7 @@ class Members:
         self._steady.clear()
         self._unheard_ticks, self._is_held, self._led_ticks = 0, False, 0
 
-    # --------------------------------------------------------------------------------------------------- one wish
+    # Processing of a single request
 
     def _try(self, wish: Wish, token: ResultCallback, cluster_ms: int, now: Now) -> None:
         step, last = self._next_step(wish)
@@ -185,7 +184,7 @@ class Members:
             self.answered.append(Answered(token, objection))
 
     def _next_step(self, wish: Wish) -> tuple[Change, bool]:
-        """The change that comes next, and whether the wish is fulfilled by it."""
+        """Return the next change for a request, and whether that change completes the request."""
         if not isinstance(wish, Join):
             return wish, True
         known = self._core.membership.member(wish.member.node)
@@ -215,15 +214,15 @@ class Members:
         return None
 
     def _steady_for(self, node: NodeId, follower: Follower, goal: Index) -> int:
-        # Silence says nothing either way: no turns are taken while memtables are written out, here or there, and under
-        # load that comes again before a learner is steady.
+        # Silence pauses the count but does not reset it. Neither node runs steps during a memtable flush, and under
+        # load the next flush comes before a learner could reach the required count.
         if follower.match < goal:
             return 0
         return self._steady.get(node, 0) + (follower.quiet_ticks <= HEARD_TICKS)
 
     def _may_rise(self, node: NodeId) -> bool:
-        """Whether a learner has caught up, and is heard from now: it may have gone since."""
-        if self._steady.get(node, 0) < STEADY_TICKS:
+        """Return whether a learner has caught up and is still responsive."""
+        if self._steady.get(node, 0) < CATCH_UP_TICKS:
             return False
         return node in self._heard()
 
@@ -231,23 +230,25 @@ class Members:
         follower = self._core.status().followers.get(known.node)
         if follower is None or follower.active:
             return False
-        return known.address == asks.address or min(follower.quiet_ticks, self._led_ticks) >= GONE_TICKS
+        return known.address == asks.address or min(follower.quiet_ticks, self._led_ticks) >= REPLACE_TIMEOUT_TICKS
 
     def _heard(self) -> set[NodeId]:
-        """This node, and who answers now: it did a moment ago, and its connection has not broken since."""
+        """Return this node and the followers that responded recently and have not lost their connection since."""
         followers = self._core.status().followers
         here = (node for node, each in followers.items() if _answers(each))
         return {self._core.node, *here}
 
     def _is_reachable(self, made: Membership, change: Promote | Remove) -> bool:
-        """Whether a majority of those who would count is heard from, and not only was or is expected to be.
+        """Return whether a majority of the new voters has actually responded, not merely is presumed to be active.
 
-        Of three, n1 lost its disk; n2 is elected, and asked to remove itself. Were n1 counted for the moment that it is
-        waited for, a majority of n1 and n3 would be needed for ever.
+        Example: in a cluster of three, n1 has lost its disk, and n2 is elected and asked to remove itself. If n1
+        counted as active during the new leader's grace period, the quorum would need both n1 and n3, and would be lost
+        permanently.
 
-        Who is promoted is not counted on, for it may be gone before anybody notices. Of three, n1 lost its disk; n4 is
-        a learner, loses its own, and is promoted before the leader knows: three of n1, n2, n3 and n4 would be needed.
-        Only where one voter becomes two there is no other way.
+        The promoted learner does not count, because it may have failed unnoticed. Example: in a cluster of three, n1
+        has lost its disk. Learner n4 loses its disk too, and is promoted before the leader notices. The quorum would
+        then need three of n1, n2, n3 and n4. The only exception is growing from one voter to two, where there is no
+        alternative.
         """
         counted = set(made.voters) & self._heard()
         if isinstance(change, Remove):

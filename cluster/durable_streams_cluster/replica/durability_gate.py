@@ -6,14 +6,14 @@ from durable_streams_cluster.replica.messages import Addressed
 
 
 class DurabilityGate:
-    """Queue of votes and acknowledgements that wait for the sync of their Ready."""
+    """Queue of votes and acknowledgements that wait for the fsync of their Ready."""
 
     def __init__(self) -> None:
         self._held: deque[tuple[int, list[Addressed]]] = deque()
         self._released: list[Addressed] = []
 
     def hold(self, ready_number: int, messages: list[Addressed]) -> None:
-        """Hold messages until this Ready is durable. Numbers must not decrease between calls."""
+        """Hold messages until this Ready is durable. Sequence numbers must not decrease between calls."""
         self._held.append((ready_number, messages))
 
     def release(self, ready_number: int) -> None:

@@ -1,4 +1,4 @@
-"""What one turn asks for, as data."""
+"""The output of a replica step, as plain data for the caller to execute."""
 
 from typing import Generic, TypeAlias
 
@@ -18,7 +18,7 @@ from durable_streams_cluster.streams.outcomes import Outcome
 
 
 class Asked(msgspec.Struct, frozen=True):
-    """A question of another node for this leader: see ``messages.AskRead``."""
+    """A follower's read index request (``messages.AskRead``) that needs an expiry check on the leader first."""
 
     sender: NodeId
     number: int
@@ -44,30 +44,30 @@ class Abandoned(msgspec.Struct, Generic[W, R], kw_only=True):
 
 
 class Effects(msgspec.Struct, Generic[W]):
-    """See the package's docstring for the order in which they are carried out."""
+    """The work that one step requires. The package docstring gives the order in which to execute it."""
 
     batch: WriteBatch
     ticket: int = 0
-    """Names what this batch makes durable: the newest hand-over number of the Raft core."""
+    """Sequence number of the newest Ready that becomes durable with ``batch``."""
     must_sync: bool = False
     outbox: list[Addressed] = []
-    """To be sent, in this order, at any time: nothing here tells of what is not durable."""
+    """Messages to send in this order. They may be sent at once, because none depends on state that is not durable."""
     completions: list[tuple[W, Outcome]] = []
-    """Token of ``propose``, and the replicated answer."""
+    """Tokens of applied writes, with their outcomes."""
     refusals: list[tuple[W, Reason]] = []
-    """Token of ``propose``, and why the leader did not take it: it is certainly not stored."""
+    """Tokens of writes that the leader rejected, with the reasons. They were certainly not stored."""
     unknown: list[W] = []
-    """Token of ``propose``: it was applied, and a snapshot came instead of its outcome."""
+    """Tokens of applied writes whose outcomes are unknown, because a snapshot replaced their entries."""
     changes: list[Answered] = []
-    """What became of changes of the membership that were asked for."""
+    """Results of configuration change requests."""
     asked: list[Asked] = []
-    """The caller ends streams whose time is up, notes renewals, and then calls ``Replica.answer_read``."""
+    """Follower reads. The caller must expire or renew their streams, and then call ``Replica.answer_read``."""
     wakes: list[str] = []
-    """Paths whose watchers look again."""
+    """Paths of the streams whose readers must be notified."""
     all_moved: bool = False
-    """Every stream may have moved: all watchers look again."""
+    """Whether a snapshot replaced the state, so that all readers must be notified."""
     events: list[ReplicaEvent] = []
     held_ms: int = 0
-    """If not 0: writes wait for those under way, so long at most; then a turn is due, though nothing happened."""
+    """If nonzero, writes are held for group commit, and a step is due after this long even without new input."""
     more: bool = False
-    """There is more to apply: another turn is due, though nothing happened."""
+    """Whether work remains, so that another step is due even without new input."""

@@ -21,48 +21,51 @@ from durable_streams_cluster.common.ids import NodeId
 
 MIN_FEATURE_LEVEL = 1
 """The level that every build supports."""
-SETTLES_MS = 3_600_000
+ROLLBACK_WINDOW_MS = 3_600_000
 """The rollback window: how long all members must support a higher level before the leader uses it."""
 
 
 class LevelApplied(msgspec.Struct, frozen=True):
-    """For the first time an entry of this level was applied."""
+    """Event: this node applied an entry of this feature level for the first time."""
 
     level: int
 
 
 class Levels:
-    """Of one node in one group."""
+    """Tracker of the feature levels that this node supports, has applied and writes."""
 
     def __init__(self, own: int, applied: int = 0) -> None:
         self.own = own
-        """The newest level that this build knows."""
+        """The highest level that this build supports."""
         self.applied = applied
-        """The newest of an entry that was applied; 0 before the first."""
+        """The highest level of any applied entry; 0 before the first entry."""
         self.used = own
-        """What it writes as a leader."""
+        """The level that this node writes as the leader."""
         self._told: dict[NodeId, int] = {}
         self._since_ms: int | None = None
-        """Cluster time since which every member knows more than is used."""
+        """The cluster time since which all members have supported a level above ``active``."""
 
     def check(self, level: int, what: str) -> None:
-        """Raise FromNewerBuild: ``what`` is of a newer ``level`` than this build knows."""
+        """Raise ``FromNewerBuild`` if this build does not support ``level``, which ``subject`` needs."""
         if level > self.own:
             advice = "run the newer build on this node"
-            raise FromNewerBuild(f"{what} needs feature level {level}, this build knows {self.own}: {advice}")
+            raise FromNewerBuild(f"{what} needs feature level {level}, but this build supports {self.own}: {advice}")
 
     def heard(self, node: NodeId, level: int) -> None:
-        """A member, or whoever becomes one, says what it knows."""
+        """Record the highest level that a current or future member supports."""
         self._told[node] = level
 
     def begin(self, newest: int | None) -> None:
-        """This node begins to lead; ``newest`` is the level of the last entry in the log, None of one that begins."""
+        """Choose the level for a new leader. ``last_entry_level`` is None in a new cluster, whose log is empty."""
         if newest is None:
             newest = min([self.own, *self._told.values()])
         self.used, self._since_ms = min(self.own, max(newest, self.applied)), None
 
     def look(self, others: Iterable[NodeId], now_ms: int) -> None:
-        """Some time has passed, as cluster time says; ``others`` belong to the group."""
+        """Raise the active level if this node and all ``peers`` have supported a higher one for long enough.
+
+        ``now_ms`` is the cluster time.
+        """
         told = [self._told.get(node, 0) for node in others]
         known = min([self.own, *told])
         if known <= self.used:
@@ -70,5 +73,5 @@ class Levels:
             return
         if self._since_ms is None:
             self._since_ms = now_ms
-        if now_ms - self._since_ms >= SETTLES_MS:
+        if now_ms - self._since_ms >= ROLLBACK_WINDOW_MS:
             self.used, self._since_ms = known, None

@@ -1,8 +1,8 @@
-"""Follower-side admission control: reject entries and snapshot chunks that do not fit on the disk.
+"""Follower-side backpressure: reject entries and snapshot chunks that do not fit on the disk.
 
-Filling the disk would crash the node. A follower that rejects entries merely lags: it answers heartbeats, serves what
-it has, and catches up once space is freed. It still accepts what consensus needs (``raft.follower``), provided that
-its memtables can be flushed afterwards.
+Filling the disk would crash the node. A follower that rejects entries merely lags: it answers heartbeats, serves the
+data that it has, and catches up once space is freed. It still accepts the entries that consensus needs
+(``raft.follower``), provided that its memtables can be flushed afterwards.
 """
 
 from durable_streams_cluster.common.ids import NodeId, Term

@@ -1,7 +1,7 @@
 """Forwarding of a follower's writes and reads to the leader, in order and with retransmission.
 
 ``ProposalForwarder`` is the follower's side and ``ForwardSequencer`` the leader's. The follower numbers its batches
-within a run, and starts a new run whenever it retransmits. The leader accepts a batch only directly after its
+within an attempt, and starts a new attempt whenever it retransmits. The leader accepts a batch only directly after its
 predecessor. Without that rule, writes would be reordered in two cases:
 
 - A stalled leader drops one batch and accepts the next. The first is retransmitted three seconds later, after appends
@@ -24,8 +24,10 @@ from durable_streams_cluster.storage.codecs import Proposal
 from durable_streams_cluster.streams.commands import grows
 
 RETRANSMIT_TICKS = 60
-"""The oldest request is presumed lost after this long. This catches messages that a peer dropped; a broken connection
-is noticed sooner."""
+"""The oldest request is presumed lost after this many ticks.
+
+This detects messages that a peer dropped. A broken connection is detected sooner.
+"""
 BYTES_PER_TICK = 128 * KIB
 """A write gets one more tick per this many bytes, because it must travel to the leader and then be replicated."""
 
@@ -33,7 +35,7 @@ _NO_LEADER: tuple[Term, NodeId | None] = (Term(0), None)
 
 
 class _OldestRequest:
-    """Age of the oldest open request. Answers to newer requests must not hide that it was dropped."""
+    """Age of the oldest open request. Responses to newer requests must not hide that it was dropped."""
 
     def __init__(self) -> None:
         self.number = 0
@@ -103,10 +105,10 @@ class ProposalForwarder(Generic[W, R]):
     def on_rejection(self, rejection: Refused) -> list[tuple[W, Reason]]:
         """Process a rejection, and return the tokens of the writes that certainly were not stored."""
         if rejection.incarnation != self._proposals.incarnation:
-            return []  # The writes belong to an earlier process.
+            return []  # The writes belong to an earlier run of this node.
         is_final = rejection.reason in (Reason.OVERLOADED, Reason.FULL)
         failed = self._proposals.refused(rejection.sequences, rejection.run, for_good=is_final)
-        if rejection.run == self._proposals.run:  # The rest of an older run has been requeued already.
+        if rejection.run == self._proposals.run:  # The rest of an older attempt has been requeued already.
             if rejection.again:
                 self._proposals.give_again(rejection.again)
                 if is_final:  # Later writes would be rejected too, so spare them the round trip.
@@ -115,7 +117,7 @@ class ProposalForwarder(Generic[W, R]):
         return [(pending.token, rejection.reason) for pending in failed]
 
     def on_read_index(self, response: ReadAnswer) -> None:
-        """Process the response to a read request. It has no index if its sender is not the leader."""
+        """Process a read index response. It has no index if its sender is not the leader."""
         self._is_paused |= response.index is None
         self._barriers.answered(response.number, response.index)
 
@@ -142,13 +144,14 @@ class ProposalForwarder(Generic[W, R]):
 
 
 class _Run(msgspec.Struct):
-    """The leader's record of one follower's current run of batches.
+    """The leader's record of one follower's current forwarding attempt.
 
     Attributes:
-        batches: How many batches have arrived.
-        last: The sequence number of the last write that was accepted or finally rejected.
+        number: The attempt number.
+        batches: The number of batches received.
+        last_sequence: The sequence number of the last write that was accepted or finally rejected.
         reason: The reason for the latest rejection.
-        first_rejected: The first rejected write. It may be resent, so the follower must start a new run from it.
+        first_rejected: The first rejected write. It may be resent, so the follower must start a new attempt from it.
     """
 
     number: int
@@ -171,7 +174,7 @@ class ForwardSequencer:
         if run is None or forward.run > run.number:
             run = self._runs[origin] = _Run(forward.run)
         if (forward.run, forward.number) < (run.number, run.batches):
-            return []  # A duplicate, or superseded by a newer run.
+            return []  # A duplicate, or superseded by a newer attempt.
         if forward.number > run.batches:
             return [Refused(Reason.GAP, _sequences(forward), origin, run.number, run.first_rejected or run.last + 1)]
         run.batches += 1

@@ -1,4 +1,4 @@
-"""What replicas of a group tell each other beside Raft's own messages: writes and reads for the leader, and answers."""
+"""Peer messages outside the Raft core: forwarded writes, read index requests, snapshot chunks and state hashes."""
 
 from enum import IntEnum
 
@@ -12,69 +12,72 @@ from durable_streams_cluster.storage.snapshot import Pair
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, tag=20):
-    """Commands for the leader, in the order of their sequence numbers. What became of them is in the log."""
+    """A batch of writes for the leader, ordered by sequence number. The sender learns their outcomes from the log."""
 
     proposals: tuple[Proposal, ...]
     term: Term
-    """In which the receiver is taken to lead. If it leads in a later one, the sender will give it all of its commands
-    anew, in their order, and these may be behind others that were refused."""
+    """The term in which the sender believes the receiver to be the leader.
+
+    A leader of a later term rejects the batch, because it may follow writes that were rejected. The sender resends all
+    of its writes to that leader in order.
+    """
     run: int
-    """Grows each time that the sender gives anew what was refused or may be lost."""
+    """Incremented whenever the sender retransmits writes that were rejected or may be lost."""
     number: int
-    """Of this letter in the run, from 0 on: each is taken only behind the one before."""
+    """Position of this batch within the attempt, from 0. The leader accepts batches only in this order."""
 
 
 class Reason(IntEnum):
-    """Why a command was not proposed; it is certainly not in the log for this sending of it."""
+    """The reason why the leader did not propose a forwarded write. This copy of it is certainly not in the log."""
 
     NOT_LEADER = 1
     OVERLOADED = 2
     FULL = 3
     GAP = 4
-    """What the same node had sent before did not arrive."""
+    """An earlier batch from the same sender did not arrive."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=21):
-    """Sequence numbers of forwarded commands that were not proposed."""
+    """The sequence numbers of forwarded writes that the leader did not propose."""
 
     reason: Reason
     sequences: tuple[int, ...]
     incarnation: int
-    """Of the life that forwarded them: the next one counts anew."""
+    """The run of the follower that forwarded the writes. Sequence numbers restart with every run."""
     run: int
-    """Of the letter."""
+    """The attempt to which the rejected batch belongs."""
     again: int
-    """None of that run is taken any more: the sender begins anew with the write of this number. 0: it goes on."""
+    """The sequence number from which the sender must start a new attempt; 0 to continue the current attempt."""
 
 
 class AskRead(msgspec.Struct, frozen=True, array_like=True, tag=22):
-    """Asks from which index on a read is linearizable."""
+    """A follower's request for the index that it must apply before a read is linearizable (the read index)."""
 
     number: int
-    """Names the question; of the asker's."""
+    """Chosen by the follower, and echoed in the response."""
     renewed: tuple[str, ...] = ()
-    """Streams read that have a sliding window: the leader ends those whose time is up, and renews the others."""
+    """Streams with a sliding TTL that are being read. The leader expires those that are due and renews the others."""
     seen: tuple[str, ...] = ()
-    """Streams that are looked at, and have a deadline: the leader ends those whose time is up."""
+    """Streams with a deadline that the read does not renew. The leader expires those that are due."""
 
 
 class ReadAnswer(msgspec.Struct, frozen=True, array_like=True, tag=23):
-    """Answers an ``AskRead``; without an index: not a leader, or not any more."""
+    """The response to a read index request. ``index`` is None if the responder is not the leader."""
 
     number: int
     index: Index | None
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=24):
-    """A piece of the sender's state, for a follower that lacks what the log has no more (thesis 5.3)."""
+    """One chunk of the leader's state, for a follower that needs entries that were compacted (thesis 5.3)."""
 
     term: Term
     attempt: int
-    """Of this sender in this term: grows with each time it begins anew."""
+    """Incremented whenever this sender restarts the transfer within the term."""
     number: int
-    """0 is the first of the attempt; each is taken only behind the one before."""
+    """Position within the attempt, from 0. The receiver accepts chunks only in this order."""
     last: EntryId
-    """The state is the one after this entry."""
+    """The last entry included in the snapshot."""
     pairs: tuple[Pair, ...]
     crc: int
     """``storage.snapshot.pairs_crc`` of ``pairs``."""
@@ -82,9 +85,10 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=24):
 
 
 class ChunkTaken(msgspec.Struct, frozen=True, array_like=True, tag=25):
-    """Answers a chunk once it is written; the final one once the snapshot is installed, or is not needed.
+    """Acknowledgement that a chunk is written.
 
-    Number -1: nothing is there of this attempt, and it has to begin anew.
+    The final chunk is acknowledged once the snapshot is installed or turns out to be unnecessary. A ``number`` of -1
+    means that the receiver has no data from this attempt, so the sender must restart the transfer.
     """
 
     attempt: int
@@ -92,10 +96,10 @@ class ChunkTaken(msgspec.Struct, frozen=True, array_like=True, tag=25):
 
 
 class StateHash(msgspec.Struct, frozen=True, array_like=True, tag=26):
-    """What the commands of some entries did at the sender (``state_hash``)."""
+    """The sender's hash of the results of one window of log entries (``state_hash``)."""
 
     build: str
-    """Another one may encode it in another way: then it is not compared."""
+    """The sender's version and hash encoding. Hashes from different builds are not compared."""
     hashed: Hashed
 
 
@@ -103,11 +107,11 @@ PeerMessage = Message | Forward | Refused | AskRead | ReadAnswer | SnapshotChunk
 
 
 PROMISES = (VoteReply, AppendReply, HeartbeatReply, ChunkTaken, Forward, AskRead)
-"""What counts by who says it: that something is durable there, or that it follows."""
+"""Messages that are valid only from a member's own data directory: they assert durability or follower status."""
 
 
 class Addressed(msgspec.Struct, frozen=True):
-    """A message, and who gets it."""
+    """A message with its recipient."""
 
     to: NodeId
     message: PeerMessage

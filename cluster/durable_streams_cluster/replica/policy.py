@@ -21,4 +21,4 @@ class AdmissionPolicy(Protocol):
         """Return the disk pressure after storing this many more bytes of log entries."""
 
     def has_emergency_space(self, incoming_bytes: int) -> bool:
-        """Return whether a full disk can still take this many bytes of entries that consensus needs."""
+        """Return whether a full disk can still store this many bytes of entries that consensus needs."""

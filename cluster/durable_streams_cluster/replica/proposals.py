@@ -1,4 +1,4 @@
-"""The writes that came in at this node: numbered, and given to leader after leader until they are seen in the log."""
+"""Local writes, which are numbered and resent to each new leader until this node applies them."""
 
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -12,8 +12,11 @@ from durable_streams_cluster.storage.codecs import Origin, Proposal
 from durable_streams_cluster.streams.commands import Append, Command, Compact, Create, Delete
 
 WINDOW_BYTES = 4 * MIB
-"""Under way to a leader at a time: half of what a connection keeps for it. Counter-example without: 30 MiB wait, most
-of it is dropped, and given again with the next tick, for as long as others come: an eighth of the appends is stored."""
+"""Maximum bytes in flight to the leader: half of a peer connection's send buffer.
+
+Without this limit, a backlog of 30 MiB was mostly dropped and resent on every tick for as long as new writes arrived.
+Only an eighth of the appends were stored.
+"""
 
 
 W = TypeVar("W")
@@ -26,38 +29,38 @@ class PendingProposal(msgspec.Struct, Generic[W]):
     proposal: Proposal
     token: W
     size: int
-    """Bytes in an entry, at most."""
+    """Upper bound on the encoded size, in bytes."""
     since_ms: int
     given: list[int] = []
-    """In which runs a leader was given it, that did not say that it did not take it: so it may be in a log."""
+    """The attempts in which a leader was sent this write and did not reject it. If any, the write may be in a log."""
 
 
 class Proposals(Generic[W]):
-    """By sequence number, in order."""
+    """The unresolved local writes, ordered by sequence number."""
 
     def __init__(self, incarnation: int) -> None:
-        """``incarnation`` names this life of this node; no other life of any node has it."""
+        """Create an empty queue. ``run_id`` must be unique among all runs of all nodes."""
         self.incarnation = incarnation
         self._last = 0
         self._open: dict[int, PendingProposal[W]] = {}
         self._unsent: deque[PendingProposal[W]] = deque()
         self.run, self.letters = 1, 0
-        """See ``Forward``: grows whenever some are given again; and how often some were taken since."""
+        """The current forwarding attempt (see ``Forward``), and the number of batches sent in it."""
         self._given_bytes = 0
-        """Of those that were given, and do not wait to be given again."""
+        """Total size of the writes that were sent and are not queued for resending."""
 
     def __len__(self) -> int:
         return len(self._open)
 
     def add(self, command: Command, token: W, size: int, now_ms: int) -> None:
-        """Take one in."""
+        """Queue a write under the next sequence number."""
         self._last += 1
         own = PendingProposal(Proposal(Origin(self.incarnation, self._last), command), token, size, now_ms)
         self._open[self._last] = own
         self._unsent.append(own)
 
     def take(self, max_bytes: int) -> list[PendingProposal[W]]:
-        """Those that no leader was given: one at least, if there is one, then up to ``max_bytes``."""
+        """Return the next unsent writes and mark them as sent. Only a batch of one may exceed ``max_bytes``."""
         taken: list[PendingProposal[W]] = []
         size = 0
         while self._unsent:
@@ -74,10 +77,11 @@ class Proposals(Generic[W]):
         return taken
 
     def is_held(self, max_bytes: int) -> bool:
-        """Whether the next one has to wait for one that a leader was given: so much is under way, or either is large.
+        """Return whether the next unsent write must wait for the writes in flight.
 
-        One that is larger than ``max_bytes`` travels apart from the others, and might overtake them, or they it: it is
-        under way alone.
+        It waits if the window is full, or if it or the oldest open write is larger than ``max_bytes``. The transport
+        sends large messages separately from small ones and may reorder the two, so a large write must be the only one
+        in flight.
         """
         while self._unsent and self._unsent[0].proposal.origin.sequence not in self._open:
             self._unsent.popleft()
@@ -90,32 +94,33 @@ class Proposals(Generic[W]):
 
     @property
     def waits(self) -> bool:
-        """Whether some were not given to a leader."""
+        """Whether any write is queued for sending."""
         return bool(self._unsent)
 
     @property
     def waiting(self) -> int:
-        """How many these are, at most."""
+        """Upper bound on the number of writes that are queued for sending."""
         return len(self._unsent)
 
     @property
     def oldest(self) -> int:
-        """The number of the one that has waited longest; 0 when none waits."""
+        """The sequence number of the oldest unresolved write; 0 if there is none."""
         return next(iter(self._open), 0)
 
     @property
     def oldest_bytes(self) -> int:
-        """How large that one is."""
+        """The size of the oldest unresolved write; 0 if there is none."""
         return self._open[self.oldest].size if self._open else 0
 
     def give_all_again(self) -> None:
-        """Another leader, or one that may not have got them: all that are not seen in the log, in order."""
+        """Queue all unresolved writes for resending, after a leader change or possible message loss."""
         self.give_again(0)
 
     def give_again(self, first: int) -> None:
-        """One was refused, and comes again. To keep the order, so do all behind it.
+        """Start a new attempt that resends the write ``first`` and, to preserve their order, all later writes.
 
-        Those that wait already go on waiting: what waits is the end of all that are open, and the longer end has both.
+        Writes that are already queued stay queued. The queue is always a suffix of the open writes, so the longer of
+        the two suffixes covers both.
         """
         if self._unsent:
             first = min(first, self._unsent[0].proposal.origin.sequence)
@@ -124,7 +129,7 @@ class Proposals(Generic[W]):
         self.run, self.letters = self.run + 1, 0
 
     def applied(self, sequence: int) -> PendingProposal[W] | None:
-        """One is seen in the log; None if nobody waits for it any more."""
+        """Remove and return a write that was applied. Return None if it was already abandoned."""
         return self._end(sequence) if sequence in self._open else None
 
     def _end(self, sequence: int) -> PendingProposal[W]:
@@ -134,15 +139,15 @@ class Proposals(Generic[W]):
         return own
 
     def settled(self, sessions: Sessions) -> list[PendingProposal[W]]:
-        """A snapshot took the place of the log: those whose outcome is in no log that this node will see."""
+        """Remove and return the writes that an installed snapshot includes. Their outcomes are unknown."""
         applied = [number for number in self._open if not sessions.is_new(self.incarnation, number)]
         return [self._end(number) for number in applied]
 
     def refused(self, sequences: Iterable[int], run: int, *, for_good: bool) -> list[PendingProposal[W]]:
-        """Record that the leader rejected these proposals in the given run.
+        """Record that the leader rejected these writes in the given attempt.
 
         Returns:
-            With ``for_good``, those that are certainly in no log, and are not given again.
+            If ``is_final``, the writes that are certainly in no log. They are removed and never resent.
         """
         own = [self._open[each] for each in sequences if each in self._open]
         for each in own:
@@ -151,34 +156,36 @@ class Proposals(Generic[W]):
         return [self._end(each.proposal.origin.sequence) for each in own if for_good and not each.given]
 
     def refuse(self, of: Callable[[Command], bool]) -> list[PendingProposal[W]]:
-        """End those of some kind that no leader ever got."""
+        """Remove and return the writes that match ``predicate`` and are certainly in no log."""
         ended = [number for number, own in self._open.items() if not own.given and of(own.proposal.command)]
         return [self._end(number) for number in ended]
 
     def give_up(self, before_ms: int, *, given: bool = True) -> tuple[list[W], list[W]]:
-        """Forget those that have waited since before ``before_ms``; not ``given``: only those that no leader was given.
+        """Remove the writes that have waited since before ``before_ms``.
+
+        With ``include_sent=False``, keep the writes that a leader may have received.
 
         Returns:
-            Tokens of those that no leader ever was given, and of those that may be in a log.
+            The tokens of the writes that are certainly in no log, and the tokens of those that may be in one.
         """
         old = []
         for sequence, own in self._open.items():
             if own.since_ms >= before_ms:
-                break  # They came in in this order.
+                break  # The writes are in arrival order.
             if given or not own.given:
                 old.append(sequence)
         given_up = [self._end(sequence) for sequence in old]
         while self._unsent and self._unsent[0].proposal.origin.sequence not in self._open:
-            self._unsent.popleft()  # Where no leader takes any, nobody else would: they would stay with all they hold.
+            self._unsent.popleft()  # Without a leader nothing drains this queue, so the writes would stay in memory.
         return [own.token for own in given_up if not own.given], [own.token for own in given_up if own.given]
 
 
 DROPPED_BYTES = 7 * KIB
-"""What a deletion counts beside itself: it deletes many keys, and an entry is applied whole."""
+"""Extra size charged for a delete, because it removes many keys and an entry is applied atomically."""
 
 
 def size_of(command: Command) -> int:
-    """Bytes of a command in an entry, at most: a character takes up to four, what is not counted up to 1 KiB."""
+    """Return an upper bound on a command's encoded size: 4 bytes per character, plus 1 KiB for other fields."""
     size = 1024 + 4 * len(command.path)
     if isinstance(command, Append):
         size += len(command.body)

@@ -1,4 +1,4 @@
-"""The leader's write path: admit, batch, timestamp and append local and forwarded writes."""
+"""The leader's write path: admit local and forwarded writes, batch them (group commit), and append them to the log."""
 
 from collections import deque
 from functools import partial
@@ -18,13 +18,13 @@ from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.streams.commands import Append
 
 HOLD_MS = 20
-"""The longest that writes wait for the entry in flight; several times the commit latency of a nearby quorum."""
+"""Maximum time that writes wait for the entry in flight; several times the commit latency of a nearby quorum."""
 MAX_LINGER_WRITES, MAX_LINGER_BYTES = 64, 64 * KIB
-"""Larger batches take so long to process that it is better to receive one half while the other is replicated."""
+"""Limits for lingering. For a larger batch, it is faster to receive one half while replicating the other."""
 LINGER_ROUNDS, MAX_LINGER_MS = 2, 10
 """A linger lasts at most this multiple of the last entry's commit latency, and at most this long."""
 MAX_BACKOFF_ROUNDS = 255
-"""The most rounds without lingering after repeated misses."""
+"""Maximum number of rounds without lingering after repeated misses."""
 _NO_ORIGIN = Origin()
 
 
@@ -192,14 +192,14 @@ class Proposer(Generic[W]):
     def append(self, now: Now, prepare: Prepare, *, syncing: bool) -> int:
         """Append the queued local and forwarded writes, or hold them for a larger batch.
 
-        Local writes stay queued while too much is unapplied. Without a quorum they then time out as certainly not
-        stored, and make way for others.
+        Local writes stay queued while too many bytes are unapplied (backpressure). Without a quorum, they then time out
+        as certainly not stored, which frees their share of the admission limits.
 
         With a distant quorum, rounds overlap: writes wait at most ``HOLD_MS`` for the entry in flight. While the local
         disk is still ``syncing`` that entry, they keep waiting, since another entry could only queue for the disk.
 
         Returns:
-            How many more milliseconds the writes may be held; 0 if none are held or they wait for the sync.
+            How many more milliseconds the writes may be held; 0 if none are held or they wait for the fsync.
         """
         local, self._is_throttled = self._local, False
         if not self._core.has_uncommitted:

@@ -1,7 +1,8 @@
-"""Reads at this node that wait until what it shows is as new as anything anybody was told before they began.
+"""Read barriers for linearizable reads, based on the Raft read index (thesis 6.4).
 
-Any node answers: it asks the leader for an index (``RaftCore.read_index``; thesis 6.4), and waits until its own state
-holds so much. All that come between two turns share a question.
+Any node can serve a read. It requests a read index from the leader (``RaftCore.read_index``) and waits until it has
+applied that index. Its state then includes every write that was acknowledged before the read began. All reads that
+arrive between two steps share one request.
 """
 
 from typing import Generic, TypeVar
@@ -15,20 +16,21 @@ R = TypeVar("R")
 
 
 class Barrier(msgspec.Struct, Generic[R]):
-    """One read that waits."""
+    """A read that waits at the barrier."""
 
     token: R
     since_ms: int
     path: str | None = None
     """The stream that is read, if it has a deadline."""
     renews: bool = False
+    """Whether the read restarts that stream's sliding TTL."""
 
 
 class Barriers(Generic[R]):
-    """They are fresh, then asked about, then wait for an index."""
+    """The waiting reads, in three stages: unsent, awaiting a read index, and awaiting the apply of that index."""
 
     def __init__(self, life: int) -> None:
-        """``life`` tells this life of this node from others: what an earlier one asked is not answered here."""
+        """Create an empty queue. Request IDs derive from ``run_id``, so responses to an earlier run are ignored."""
         self._fresh: list[Barrier[R]] = []
         self._asked: dict[int, list[Barrier[R]]] = {}
         self._reached: list[tuple[Index, list[Barrier[R]]]] = []
@@ -39,15 +41,15 @@ class Barriers(Generic[R]):
 
     @property
     def oldest(self) -> int:
-        """The number of the oldest question that was not answered; 0 when there is none."""
+        """The ID of the oldest unanswered request; 0 if there is none."""
         return next(iter(self._asked), 0)
 
     def add(self, barrier: Barrier[R]) -> None:
-        """Take one in."""
+        """Queue a read."""
         self._fresh.append(barrier)
 
     def ask(self) -> tuple[int, list[Barrier[R]]] | None:
-        """A question for all that are fresh, and its number; None when there are none."""
+        """Start one request for all unsent reads. Return its ID and the reads, or None if there are none."""
         if not self._fresh:
             return None
         self._number += 1
@@ -56,7 +58,7 @@ class Barriers(Generic[R]):
         return self._number, self._asked[self._number]
 
     def answered(self, number: int, index: Index | None) -> None:
-        """The leader's answer; None: it does not lead."""
+        """Record the read index for a request, or requeue its reads if a non-leader responded with None."""
         asked = self._asked.pop(number, None)
         if asked is None:
             return
@@ -66,13 +68,13 @@ class Barriers(Generic[R]):
             self._reached.append((index, asked))
 
     def ask_again(self) -> None:
-        """Another leader, or one that may not have got the questions."""
+        """Requeue the reads of all unanswered requests, after a leader change or possible message loss."""
         again = [barrier for asked in self._asked.values() for barrier in asked]
         self._asked.clear()
         self._fresh = again + self._fresh
 
-    def visible(self, index: Index) -> list[R]:
-        """What this node shows holds everything up to ``index``: tokens of the reads that may go on."""
+    def take_ready(self, index: Index) -> list[R]:
+        """Remove the reads that may proceed now that ``index`` is visible to readers, and return their tokens."""
         if not self._reached:
             return []
         done = [barrier.token for reached, barriers in self._reached if reached <= index for barrier in barriers]
@@ -80,10 +82,10 @@ class Barriers(Generic[R]):
         return done
 
     def give_up(self, before_ms: int) -> list[R]:
-        """Forget those that have waited since before ``before_ms``: their tokens."""
+        """Remove the reads that have waited since before ``before_ms``, and return their tokens."""
         given_up: list[R] = []
         for barriers in (self._fresh, *self._asked.values(), *(each for _, each in self._reached)):
             given_up += [barrier.token for barrier in barriers if barrier.since_ms < before_ms]
             barriers[:] = [barrier for barrier in barriers if barrier.since_ms >= before_ms]
-        self._reached = [each for each in self._reached if each[1]]  # Each turn looks at all of them.
+        self._reached = [each for each in self._reached if each[1]]  # Drop empty groups: every step scans this list.
         return given_up

@@ -206,7 +206,7 @@ class Replica(Generic[W, R]):
         self._barriers.add(barrier)
 
     def answer_read(self, sender: NodeId, number: int) -> None:
-        """Start the ReadIndex round for a follower's request from ``Effects.asked``."""
+        """Start the read index round for a follower's request from ``Effects.asked``."""
         self.core.read_index(ReadContext(sender, number))
 
     def transfer_to(self, node: NodeId) -> bool:
@@ -237,7 +237,7 @@ class Replica(Generic[W, R]):
         """Report that the step's batch is in the store. Return the tokens of the reads that may now proceed."""
         self.store.commit()
         self._visible = Index(self.store.committed.applied.index)
-        return self._barriers.visible(self._visible)
+        return self._barriers.take_ready(self._visible)
 
     def durable(self, ready_number: int) -> None:
         """Report that the batches of all Readys up to ``ready_number`` are durable."""
@@ -298,11 +298,11 @@ class Replica(Generic[W, R]):
     def idle_ms(self, now: Now, *, syncing: bool) -> int | None:
         """Return for how long a step would do no more than the much cheaper ``urgent``.
 
-        This applies to two of a leader's three steps per entry (after its own sync, and after a reply that commits
-        nothing), and to one of a follower's two (after its sync).
+        This applies to two of a leader's three steps per entry (after its own fsync, and after a reply that commits
+        nothing), and to one of a follower's two (after its fsync).
 
         Returns:
-            Milliseconds; 0 for "until the next input"; None if a step is needed now.
+            The time in milliseconds, 0 if no step is needed until the next input, or None if a step is needed now.
         """
         if self._inbox or self.core.has_news:
             return None
@@ -330,7 +330,7 @@ class Replica(Generic[W, R]):
             case ReadAnswer():
                 self._forwarder.on_read_index(message)
             case SnapshotChunk():
-                # The sender gives up on a chunk that finds no space, and starts again later.
+                # A chunk that does not fit is dropped. The sender times out and restarts the transfer later.
                 if self._snapshots.wants(message) and self._follower_admission.admit_chunk(message, admission):
                     self._snapshots.on_chunk(effects, sender, message)
             case ChunkTaken():

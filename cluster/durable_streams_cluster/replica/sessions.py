@@ -1,11 +1,11 @@
-"""Which commands of which origin were applied: what is proposed twice is applied once.
+"""Deduplication of proposals, so that a command that is proposed twice is applied once.
 
-Whoever takes a write (an origin) numbers it, and proposes it again, in order, to each new leader until it sees it
-applied. A leader may refuse some, so a number may come after a later one: such holes are kept. Every replica
-holds the same sessions, for they change only with the log.
+The node that receives a write (its origin) assigns a sequence number, and re-proposes the write to each new leader
+until it is applied. A leader may reject some writes, so a number can be applied after a higher one. A session therefore
+records the holes below its highest number. Sessions change only through the log, so they are identical on all replicas.
 
-Counter-example without holes, by the newest number alone: 4 is refused for overload, 5 is applied, the refusal is lost
-with its connection. Sent again, 4 would be taken for a duplicate, and nobody would ever answer it.
+The highest number alone is not enough. Suppose that write 4 is rejected for overload, write 5 is applied, and the
+rejection is lost with its connection. The retransmitted write 4 would be treated as a duplicate and never be resolved.
 """
 
 from itertools import takewhile
@@ -14,13 +14,13 @@ from durable_streams_cluster.common.ids import Index
 from durable_streams_cluster.storage.codecs import Session
 
 MAX_ORIGINS = 1024
-"""The ones that wrote last are known."""
+"""Maximum number of sessions. The origin that wrote least recently is evicted first."""
 MAX_HOLES = 1024
-"""Of one origin; the newest are known. A number below is taken for applied: nobody proposes so much out of order."""
+"""Maximum number of holes per origin. Older holes count as applied, since no origin reorders its writes that far."""
 
 
 class _Known:
-    """A session while it changes with every command."""
+    """A mutable copy of a ``Session``, which avoids an allocation per command."""
 
     __slots__ = ("holes", "index", "newest")
 
@@ -29,27 +29,27 @@ class _Known:
 
 
 class Sessions:
-    """The sessions of a group."""
+    """The table of applied sequence numbers, by origin."""
 
     def __init__(self, found: dict[int, Session]) -> None:
-        """``found``: by incarnation of the origin, as stored."""
+        """Create the table from the ``stored`` sessions, which are keyed by the origin's run ID."""
         by_age = sorted(found.items(), key=lambda item: item[1].index)
         self._known = {origin: _Known(session) for origin, session in by_age}
         self._changed: set[int] = set()
 
     def is_new(self, origin: int, number: int) -> bool:
-        """Whether this command of ``origin`` was not applied before; number 0 is never asked about twice."""
+        """Return whether this command has not been applied yet. Sequence number 0 is exempt from deduplication."""
         if not number:
             return True
         known = self._known.get(origin)
         return known is None or number > known.newest or number in known.holes
 
     def applied(self, origin: int, number: int, index: Index) -> None:
-        """The command is applied with log entry ``index``."""
+        """Record that the command was applied as part of log entry ``index``."""
         if not number:
             return
         known = self._known.get(origin)
-        if known is None or known.index != index:  # else it is the last one, and changed
+        if known is None or known.index != index:  # Otherwise it is already the newest and marked as changed.
             known = self._known.pop(origin) if known is not None else _Known(Session(index, 0))
             self._known[origin] = known
             known.index = index
@@ -65,14 +65,15 @@ class Sessions:
             self._forget_oldest()
 
     def changes(self) -> dict[int, Session | None]:
-        """What changed since the last call; None: forgotten."""
+        """Return the sessions that changed since the last call. An evicted session maps to None."""
         changed, self._changed = self._changed, set()
         known = ((origin, self._known.get(origin)) for origin in sorted(changed))
         return {origin: Session(each.index, each.newest, each.holes) if each else None for origin, each in known}
 
     def _forget_oldest(self) -> None:
         oldest = next(iter(self._known.values())).index
-        # Of those that wrote last in the same entry, the same one everywhere: who restarted knows no order among them.
+        # Break ties by origin, so that all replicas evict the same session. A restarted replica does not know the order
+        # of the origins within one entry.
         same = takewhile(lambda item: item[1].index == oldest, self._known.items())
         origin = min(origin for origin, _ in same)
         del self._known[origin]

@@ -28,7 +28,7 @@ class SnapshotTransfer:
         return self._complete is not None or self.sender.has_more or self.receiver.has_more
 
     def tick(self) -> None:
-        """Time out stalled transfers. A complete snapshot never times out."""
+        """Time out stalled transfers. A completely received snapshot never times out."""
         for node in self.sender.tick():
             self._core.snapshot_sent(node)
         if self._complete is None:
@@ -62,7 +62,7 @@ class SnapshotTransfer:
         """Stage a wanted chunk, and acknowledge it unless it completes the snapshot."""
         result = self.receiver.take(effects.batch, leader, chunk)
         if isinstance(result, Arrived):
-            self._levels.check(result.applied.level, f"the snapshot of {leader}")
+            self._levels.check(result.applied.level, f"the snapshot from {leader}")
             self._complete = result
         elif result is not None:
             effects.outbox.append(Addressed(leader, result))

@@ -1,10 +1,12 @@
-"""Snapshots: how a follower gets what the leader's log has no more (thesis 5; DESIGN: Snapshots).
+"""Snapshot sender and receiver, for followers that need compacted log entries (thesis 5; DESIGN: Snapshots).
 
-The leader pins its state as of one entry and sends it in pieces, a few under way at a time. The follower stores them
-under an install epoch of their own, beside what it shows, and switches when all is there: in one batch with the applied
-state, the sessions and an empty log. What it showed before is then swept, and so are pieces of a snapshot that never
-came whole. What a broken connection lost is sent again, from the first piece that was not answered; an attempt that
-fails in another way begins anew, under the next epoch.
+The leader pins its state at one log entry and sends it in chunks, with a small window in flight. The follower stores
+the chunks under a new install epoch while it keeps serving its current state. When the snapshot is complete, the
+follower switches to it in one atomic batch, which also writes the applied state and the sessions and empties the log.
+It then garbage-collects the previous state and any incomplete snapshots.
+
+After a broken connection, the leader resends from the first unacknowledged chunk. After any other failure, it starts a
+new attempt, which the follower stores under the next epoch.
 """
 
 from collections import deque
@@ -25,39 +27,43 @@ from durable_streams_cluster.storage.stream_reader import StreamReader
 
 CHUNK_BYTES = 256 * KIB
 CHUNK_PAIRS = 250
-"""A piece is read, and written, in some two milliseconds; a larger value travels alone."""
+"""Limits of a chunk, which takes about 2 ms to read or write. A larger value is sent in a chunk of its own."""
 WINDOW = 4
 WINDOW_BYTES = WINDOW * CHUNK_BYTES
-"""Pieces under way to a follower; and a large one only when less than so much is, or they would wait for each other on
-a slow link, and in the memory of who gets them."""
+"""Limits on the chunks in flight to one follower.
+
+Without the byte limit, oversized chunks would queue up on a slow link and in the receiver's memory.
+"""
 BYTES_PER_TICK = 4 * MIB
-"""To all followers together; 80 MiB/s at 50 ms a tick. Appends go on beside it, through the same disks and loop."""
-GIVE_UP_TICKS = 600
-"""Without an answer for so long, an attempt has failed: longer than a store takes no write because it is behind."""
-SENT_AGAIN_TICKS = 200
-"""Without an answer for so long, what is under way is sent again: it may have been dropped."""
+"""Rate limit for all followers together: 80 MiB/s at 50 ms per tick. Appends share the same disks and event loop."""
+SEND_TIMEOUT_TICKS = 600
+"""An attempt fails after this many ticks without an acknowledgement. This is longer than a write stall lasts."""
+RESEND_TICKS = 200
+"""The chunks in flight are presumed lost and are resent after this many ticks without an acknowledgement."""
 SLOW_BYTES = 64 * KIB
-"""Both wait a tick longer for so many bytes under way: a piece may be one large append, and two of it would only hold
-up each other on a slow link."""
-FORGET_TICKS = GIVE_UP_TICKS + 64 * MIB // SLOW_BYTES
-"""Who gets a snapshot does not know how large the next piece is, and waits as long as its sender may."""
+"""Both timeouts are extended by one tick per this many bytes in flight.
+
+A chunk may contain one large append, and on a slow link a second copy would only delay the first.
+"""
+FORGET_TICKS = SEND_TIMEOUT_TICKS + 64 * MIB // SLOW_BYTES
+"""The receiver's timeout. It does not know the size of the next chunk, so it waits as long as any sender might."""
 SWEEP_KEYS = 64
-"""Looked at in one turn."""
+"""Number of keys that garbage collection examines in one step."""
 MAX_OF_GROUP = 4096
-"""Pairs of the group's own in a snapshot (sessions, above all): they are held in memory until it is whole."""
+"""Maximum number of group metadata keys (mostly sessions) in a snapshot. They stay in memory until it is complete."""
 
 
 class SnapshotSent(msgspec.Struct, frozen=True):
-    """``to`` has the state after entry ``last``."""
+    """Event: follower ``to`` has received a snapshot that includes all entries up to ``last``."""
 
     to: NodeId
     last: EntryId
     size: int
-    """Bytes."""
+    """Size of the snapshot in bytes."""
 
 
 class SnapshotInstalled(msgspec.Struct, frozen=True):
-    """This node goes on from the state after entry ``last``, which ``sender`` had."""
+    """Event: this node installed a snapshot from ``sender`` that includes all entries up to ``last``."""
 
     sender: NodeId
     last: EntryId
@@ -72,22 +78,22 @@ class _Sending:
         self.finished = False
         self.unanswered: deque[SnapshotChunk] = deque()
         self._under_way = 0
-        """Bytes of these."""
+        """Total size of the unacknowledged chunks."""
         self._again: deque[SnapshotChunk] = deque()
-        """Of these, what a broken connection may have lost."""
+        """The unacknowledged chunks that may be lost and must be resent."""
         self.size = 0
         self.quiet_ticks = 0
         self.rests = False
-        """Until the next tick. Who cannot be reached loses each piece at once: turn upon turn would send another."""
+        """Whether to wait for the next tick. Sends to an unreachable peer fail at once and would busy-loop."""
 
     @property
     def has_more(self) -> bool:
-        """Whether a piece may be sent."""
+        """Whether a chunk may be sent now."""
         has_room = len(self.unanswered) < WINDOW and self._under_way < WINDOW_BYTES
         return not self.rests and (bool(self._again) or (has_room and not self.finished))
 
     def chunk(self, term: Term) -> SnapshotChunk | None:
-        """The next piece, if one may be sent."""
+        """Return the next chunk, or None if none may be sent now."""
         if not self.has_more:
             return None
         if self._again:
@@ -102,7 +108,7 @@ class _Sending:
         return made
 
     def taken(self, number: int) -> None:
-        """Everything up to this piece arrived."""
+        """Record that all chunks up to ``number`` have arrived."""
         self.quiet_ticks = 0
         while self.unanswered and self.unanswered[0].number <= number:
             self._under_way -= _bytes_of(self.unanswered.popleft())
@@ -111,15 +117,15 @@ class _Sending:
 
     @property
     def answered(self) -> int:
-        """How many pieces arrived."""
+        """The number of acknowledged chunks."""
         return self.number - len(self.unanswered)
 
     def quiet_for(self) -> int:
-        """Ticks without an answer, beyond those that what is under way takes on a slow link."""
+        """Return the ticks since the last acknowledgement, minus the transfer time of the chunks on a slow link."""
         return self.quiet_ticks - self._under_way // SLOW_BYTES
 
     def rewind(self) -> None:
-        """What was not answered may be lost."""
+        """Queue all unacknowledged chunks for resending."""
         self._again = deque(self.unanswered)
 
 
@@ -128,36 +134,36 @@ def _bytes_of(chunk: SnapshotChunk) -> int:
 
 
 class Sender:
-    """The leader's side; at most one snapshot to each follower."""
+    """The leader's side of snapshot transfers, with at most one per follower."""
 
     def __init__(self, kv: KvView, view: StreamReader) -> None:
-        """``view`` tells, between two turns, what the store holds."""
+        """Create a sender. Between steps, ``view`` must describe the content of ``kv``."""
         self._kv = kv
         self._view = view
         self._attempts = 0
         self._sending: dict[NodeId, _Sending] = {}
         self._room = BYTES_PER_TICK
-        """Bytes that may be sent until the next tick."""
+        """Bytes that may still be sent before the next tick."""
         self._largest = 0
-        """Bytes of the largest that was sent since this node leads."""
+        """Size of the largest snapshot sent since this node became the leader."""
 
     @property
     def hold(self) -> Index | None:
-        """Entries behind this one are wanted by whoever gets a snapshot now."""
+        """The lowest last index of the snapshots being sent. Their receivers will need the entries after it."""
         return min((each.last.index for each in self._sending.values()), default=None)
 
     @property
     def sent_bytes(self) -> int:
-        """How much of the state was sent to one follower, at most, since this node leads."""
+        """The most snapshot bytes sent in one transfer since this node became the leader."""
         return max([self._largest, *(each.size for each in self._sending.values())])
 
     def begin(self, to: NodeId) -> None:
-        """Send the state as it is in the store now."""
+        """Start a new attempt to send the store's current state."""
         self._attempts += 1
         self._sending[to] = _Sending(self._kv, self._view, self._attempts)
 
     def chunks(self, term: Term) -> list[tuple[NodeId, SnapshotChunk]]:
-        """A piece for each follower that may get one."""
+        """Return the next chunk for each follower whose window and the rate limit allow one."""
         made: list[tuple[NodeId, SnapshotChunk]] = []
         for to, sending in self._sending.items():
             if self._room > 0 and (chunk := sending.chunk(term)) is not None:
@@ -167,16 +173,16 @@ class Sender:
 
     @property
     def has_more(self) -> bool:
-        """Whether ``chunks`` has anything."""
+        """Whether a chunk can be sent now."""
         return self._room > 0 and any(each.has_more for each in self._sending.values())
 
     def taken(self, sender: NodeId, answer: ChunkTaken) -> SnapshotSent | None:
-        """A piece arrived; when it was the last one, the whole did."""
+        """Process an acknowledgement. Return an event if it completes the transfer."""
         sending = self._sending.get(sender)
         if sending is None or answer.attempt != sending.attempt or not answer.number < sending.number:
             return None
         if answer.number < 0:
-            self.begin(sender)  # It has nothing of it any more.
+            self.begin(sender)  # The receiver has lost all chunks of this attempt.
             return None
         sending.taken(answer.number)
         if not sending.finished or sending.unanswered:
@@ -186,45 +192,50 @@ class Sender:
         return SnapshotSent(sender, sending.last, sending.size)
 
     def tick(self) -> list[NodeId]:
-        """Time passed: to whom sending has failed."""
-        # A chunk larger than the room left is owed: it is sent, and the next ones wait.
+        """Advance the timers by one tick, and return the followers whose transfers timed out."""
+        # A chunk may overdraw the budget. The debt carries over and delays the following chunks.
         self._room = min(self._room + BYTES_PER_TICK, BYTES_PER_TICK)
         failed = []
         for to, sending in list(self._sending.items()):
             sending.quiet_ticks += 1
             sending.rests = False
             quiet_ticks = sending.quiet_for()
-            if quiet_ticks > 0 and quiet_ticks % SENT_AGAIN_TICKS == 0:
+            if quiet_ticks > 0 and quiet_ticks % RESEND_TICKS == 0:
                 sending.rewind()
-            if quiet_ticks >= GIVE_UP_TICKS:
+            if quiet_ticks >= SEND_TIMEOUT_TICKS:
                 failed.append(to)
                 del self._sending[to]
         return failed
 
     def keep(self, members: Collection[NodeId]) -> None:
-        """Send nothing more to others. Where none is left no time passes, and what is sent stays in the store."""
+        """Cancel the transfers to nodes that are not in ``members``.
+
+        A timeout is not enough: a sole member gets no ticks, so its snapshot would stay pinned in the store.
+        """
         self._sending = {to: sending for to, sending in self._sending.items() if to in members}
 
     def lost(self, to: NodeId) -> None:
-        """What was sent to ``to`` may be lost; or it can be reached again. It is sent on with the next tick."""
+        """Report that chunks sent to ``to`` may be lost, or that it has reconnected. Resume at the next tick."""
         sending = self._sending.get(to)
         if sending is None:
             return
         if 0 < sending.answered < WINDOW:
-            self.begin(to)  # Hardly begun; and if that node was started anew, it would say nothing to so few pieces.
+            # Restarting this early is cheap. It is also necessary, because a receiver that restarted does not respond
+            # to chunks within the first window.
+            self.begin(to)
             self._sending[to].quiet_ticks = sending.quiet_ticks
         else:
             sending.rewind()
         self._sending[to].rests = True
 
     def drop(self) -> None:
-        """Not leading any more, or ending: nothing is pinned from now on."""
+        """Cancel all transfers and unpin their state, after stepping down or at shutdown."""
         self._sending.clear()
         self._largest = 0
 
 
 class Arrived(msgspec.Struct, frozen=True):
-    """A snapshot that is whole, and stored under ``epoch``."""
+    """A completely received snapshot, stored under ``epoch`` and ready to be installed."""
 
     sender: NodeId
     term: Term
@@ -233,7 +244,7 @@ class Arrived(msgspec.Struct, frozen=True):
     applied: AppliedState
     sessions: dict[int, Session]
     membership: Membership | None
-    """None: it was never changed."""
+    """None if the initial membership was never changed."""
     answer: ChunkTaken
 
 
@@ -243,12 +254,12 @@ class _Arriving:
         self.epoch = epoch
         self.expected = 0
         self.quiet_ticks = 0
-        """Since a piece of it was taken, or came again."""
+        """Ticks since the last chunk of this attempt arrived, including duplicates."""
         self.own: list[Pair] = []
 
 
 class Receiver:
-    """The follower's side, and the sweeping after it."""
+    """The follower's side of snapshot transfers, including garbage collection of obsolete epochs."""
 
     def __init__(self, kv: KvView) -> None:
         self._kv = kv
@@ -257,27 +268,28 @@ class Receiver:
         self._arriving: _Arriving | None = None
         self._sweep: Sweep | None = None if self._installs.swept else Sweep(kv)
         self._took = False
-        """A piece came in this turn: it is not in the store yet."""
+        """Whether this step staged a chunk, which is therefore not in the store yet."""
 
     def take(self, batch: WriteBatch, sender: NodeId, chunk: SnapshotChunk) -> Arrived | ChunkTaken | None:
-        """Stage one piece, whose sender leads in the present term.
+        """Stage one chunk from the leader of the current term.
 
         Returns:
-            What to answer once ``batch`` is written; or, behind the final one, what arrived, to be installed in a later
-            turn than this. None for a piece of a former attempt, or behind one that is missing.
+            The acknowledgement to send once ``batch`` is written. For the final chunk, the complete snapshot, which
+            must be installed in a later step. None for a chunk of an older attempt, or one that follows a gap.
 
         Raises:
-            CorruptData: it is no snapshot of this group.
+            CorruptData: The snapshot is invalid.
         """
         if chunk.number == 0 and self._is_new(sender, chunk):
-            self.forget()  # An attempt that did not come whole does not stay until this one has.
+            self.forget()  # Free an incomplete attempt now, rather than after this one completes.
             epoch = self._installs.newest + 1
             self._note(batch, Installs(self._installs.current, epoch, swept=False))
             self._arriving = _Arriving(sender, chunk.term, chunk.attempt, epoch)
         arriving = self._arriving
         if arriving is None or arriving.of != (sender, chunk.term, chunk.attempt):
-            # One that was begun before this node was started anew: what was there of it is swept. A piece so far on is
-            # sent only after the first was answered; one of the first may have overtaken it.
+            # The attempt may have started before this node restarted, and its chunks are then discarded. A chunk beyond
+            # the first window proves this, because it is sent only after chunk 0 was acknowledged. A chunk within the
+            # first window may merely have overtaken chunk 0.
             lost = chunk.number >= WINDOW and self._is_new(sender, chunk)
             return ChunkTaken(chunk.attempt, -1) if lost else None
         arriving.quiet_ticks = 0
@@ -291,7 +303,7 @@ class Receiver:
                 batch.put(Family.DATA, keys.with_epoch(key, arriving.epoch), value)
         self._took = True
         if len(arriving.own) > MAX_OF_GROUP:
-            raise CorruptData(f"a snapshot of {sender} has more than {MAX_OF_GROUP} sessions")
+            raise CorruptData(f"the snapshot from {sender} has more than {MAX_OF_GROUP} sessions")
         answer = ChunkTaken(chunk.attempt, chunk.number)
         return self._whole(arriving, chunk.last, answer) if chunk.final else answer
 
@@ -313,13 +325,17 @@ class Receiver:
             elif key == keys.MEMBERSHIP:
                 membership = codecs.decode_membership(value)
             else:
-                raise CorruptData(f"a snapshot of {arriving.of[0]} has the key {key[:16].hex()}")
+                raise CorruptData(f"the snapshot from {arriving.of[0]} has an unexpected key {key[:16].hex()}")
         if applied is None or (applied.term, applied.index) != (last.term, last.index):
-            raise CorruptData(f"a snapshot of {arriving.of[0]} is said to be of {last}, and holds {applied}")
+            actual = "no applied state" if applied is None else f"entry {applied.index} of term {applied.term}"
+            raise CorruptData(
+                f"the snapshot from {arriving.of[0]} should end at entry {last.index} of term {last.term}, "
+                f"but has {actual}"
+            )
         return Arrived(*arriving.of[:2], last, arriving.epoch, applied, sessions, membership, answer)
 
     def install(self, batch: WriteBatch, arrived: Arrived) -> None:
-        """Make it what is shown: in ``batch``, whole or not at all."""
+        """Stage the atomic switch to a received snapshot in ``batch``."""
         batch.put(Family.DATA, keys.APPLIED_STATE, codecs.encode_applied(arrived.applied))
         batch.delete_range(Family.DATA, *keys.sessions())
         for origin, session in arrived.sessions.items():
@@ -330,9 +346,10 @@ class Receiver:
         self.forget()
 
     def tick(self) -> None:
-        """Time passed: what has long got no piece is given up, as its sender does, and leaves the disk.
+        """Advance the timer by one tick, and discard an incomplete snapshot that has timed out.
 
-        There may be no other attempt for a long time: the disk that it fills may be the one that lacks room for it.
+        The next attempt would discard it too, but may not come for a long time: the incomplete snapshot may occupy the
+        very disk space that the next attempt needs.
         """
         if self._arriving is None:
             return
@@ -341,21 +358,21 @@ class Receiver:
             self.forget()
 
     def comes_to(self, term: Term) -> None:
-        """The term in which this node is: what a leader of an older one sends is not wanted any more."""
+        """Discard an incomplete snapshot whose sender is not the leader of the current ``term``."""
         if self._arriving is not None and self._arriving.of[1] != term:
             self.forget()
 
     def forget(self) -> None:
-        """What arrives is not wanted any more."""
+        """Discard the incoming snapshot, if any, and schedule garbage collection."""
         self._arriving = None
         if not self._installs.swept:
             self._sweep = Sweep(self._kv)
 
     def sweep(self, batch: WriteBatch) -> None:
-        """Remove a little of what other epochs left; what is shown or arrives is kept."""
+        """Delete some keys of obsolete epochs. The current epoch and the incoming one are retained."""
         took, self._took = self._took, False
         if self._sweep is None or (took and self._arriving is None):
-            return  # A piece came in the turn in which it was given up: it is there for the next one.
+            return  # This step staged a chunk of a discarded snapshot. Only the next step can see and delete it.
         keep = {self._installs.current} | ({self._arriving.epoch} if self._arriving is not None else set())
         if self._sweep.slice(batch, frozenset(keep), SWEEP_KEYS):
             self._sweep = None

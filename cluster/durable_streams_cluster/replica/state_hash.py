@@ -1,12 +1,12 @@
-"""Whether replicas stay equal: each hashes what commands did, and the leader's hashes are compared with one's own.
+"""Divergence detection: each replica hashes the results of applied commands and compares them with the leader's.
 
-The log makes sure that all apply the same commands. That the same commands do the same everywhere is up to code that
-reads no clock, no configuration and no set's order; a slip there, or a bit that flips in memory, would show different
-streams at different nodes for ever. So what was answered and written is hashed, for each window of log entries.
+The log guarantees that all replicas apply the same commands. Identical results also require deterministic code, which
+depends on no clock, configuration or set order. A bug there, or a bit flip in memory, would make nodes serve different
+data permanently. Each replica therefore hashes the outcomes and writes of every window of log entries.
 
-Who is wrong, a majority says: whoever hears of another hash than its own tells all what it has itself, and one that
-finds a majority of the voters agreed on another one is damaged. It may be the leader. Were it taken for right, one bit
-in its memory would end all others, and what they hold be replaced by what it shows.
+A majority decides which replica is corrupt. A replica that receives a different hash broadcasts its own, and a replica
+that finds a majority of the voters agreeing on a different hash stops. This applies to the leader too. If the leader
+were presumed correct, one bit flip in its memory would stop all followers and replace their data with its own.
 """
 
 from collections import deque
@@ -22,61 +22,61 @@ from durable_streams_cluster.streams.outcomes import Outcome
 from durable_streams_cluster.streams.view import Write
 
 WINDOW = 64
-"""Entries hashed together."""
+"""Number of entries per hash."""
 ENCODING = 6
-"""Of what is hashed: one more with each change of what commands write. 2: appends that came together are one write; 3:
-streams have owners; 4: streams have a base; 5: it is known how far forks reach; 6: a majority says who is wrong."""
+"""Version of the hashed data. Increment it whenever the writes of a command change.
+
+2: consecutive appends are one write. 3: streams have owners. 4: streams have a compacted prefix. 5: the extent of forks
+is tracked. 6: a majority decides which replica is corrupt.
+"""
 KEPT = 64
-"""Hashes that are kept here to be compared: a leader and a follower are seldom that far apart."""
+"""Number of recent hashes retained for comparison. A follower rarely lags by more windows than this."""
 
 Did = tuple[Sequence[Outcome], Iterable[Write]]
-"""What was answered to commands that were applied together, and what they wrote."""
+"""The outcomes and writes of commands that were applied together."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Hashed(msgspec.Struct, frozen=True, array_like=True):
-    """What the commands of one window did."""
+    """The hash of one window of log entries."""
 
     upto: Index
-    """The window's last entry."""
+    """Index of the window's last entry."""
     crc: int
-    """CRC-32 over the outcomes and writes, encoded as by the build that hashed."""
+    """CRC-32 of the outcomes and writes, in the encoding of the build that computed it."""
 
 
 class Differs(msgspec.Struct, frozen=True):
-    """Another member's state is not this one's; told once of each."""
+    """Event: another member's state hash differs from this node's. Reported once per member."""
 
     upto: Index
     node: NodeId
 
-    def __str__(self) -> str:
-        return f"{_window(self.upto)} did something else here than at {self.node}: one of both shows wrong streams"
-
 
 class Hashes:
-    """Of the entries that are applied since the start; a window that was begun by an earlier life does not count."""
+    """Calculator and comparer of window hashes. A window that started in an earlier run is skipped."""
 
     def __init__(self) -> None:
         self.alone = False
-        """There is nobody to compare with, and nothing is hashed."""
+        """Whether hashing is off because there is no other member to compare with."""
         self.differs: list[Differs] = []
-        """News; whoever reads it empties it."""
+        """New mismatches. The consumer clears this list."""
         self._crc: int | None = None
         self._mine: deque[Hashed] = deque(maxlen=KEPT)
         self._theirs: deque[tuple[NodeId, Hashed]] = deque(maxlen=4 * KEPT)
         self._told: deque[Index] = deque(maxlen=KEPT)
         self._differing: set[NodeId] = set()
         self._fresh: list[Hashed] = []
-        """Of this node's: those that are to be compared."""
+        """Local hashes that are due for comparison."""
 
     def applied(self, did: list[Did]) -> None:
-        """The commands of the entry that is being applied did this."""
+        """Add the results of the entry being applied to the current window's hash."""
         if self._crc is not None:
             self._crc = crc32(_encode(did), self._crc)
 
     def end_of(self, index: Index) -> None:
-        """The entry is applied, and with it perhaps a window."""
+        """Mark an entry as applied, and finish the window if this was its last entry."""
         if index % WINDOW:
             return
         crc, self._crc = self._crc, None if self.alone else 0
@@ -85,23 +85,23 @@ class Hashes:
             self._fresh.append(self._mine[-1])
 
     def heard(self, sender: NodeId, theirs: Hashed) -> None:
-        """Another member has this one."""
+        """Record another member's hash."""
         self._theirs.append((sender, theirs))
         self._fresh += [mine for mine in self._mine if mine.upto == theirs.upto]
 
     @property
     def has_news(self) -> bool:
-        """Whether there is something to compare: in one of ``WINDOW`` turns, about."""
+        """Whether a comparison is due, which happens in about one of every ``WINDOW`` steps."""
         return bool(self._fresh)
 
     def compare(self, voters: Collection[NodeId], *, leads: bool) -> list[Hashed]:
-        """See to what is new.
+        """Compare the pending local hashes with those of the other members.
 
         Returns:
-            What all other members are to be told: all windows by who leads, and those of which anybody has another one.
+            The hashes to broadcast: every hash on the leader, and mismatched hashes on any member.
 
         Raises:
-            CorruptData: a majority of ``voters`` agrees on another hash than this node's.
+            CorruptData: A majority of ``voters`` agrees on a different hash.
         """
         tell: list[Hashed] = []
         fresh, self._fresh = self._fresh, []
@@ -111,8 +111,9 @@ class Hashes:
                 agreed = [node for node in others if others[node] == crc]
                 if is_majority(agreed, voters):
                     raise CorruptData(
-                        f"{_window(mine.upto)} did something else here than at {', '.join(sorted(agreed))}: this node "
-                        "shows other streams than the majority. Keep a copy of its data directory for a report"
+                        f"state hash mismatch: the hash of {_window(mine.upto)} differs from that of the majority "
+                        f"({', '.join(sorted(agreed))}): this node has diverged. "
+                        "Keep a copy of its data directory for a bug report"
                     )
             self.differs += [Differs(mine.upto, node) for node in others if node not in self._differing]
             self._differing.update(others)
@@ -123,4 +124,4 @@ class Hashes:
 
 
 def _window(upto: Index) -> str:
-    return f"the log entries {upto - WINDOW + 1} to {upto}"
+    return f"log entries {upto - WINDOW + 1} to {upto}"

@@ -1,13 +1,16 @@
-"""A cluster that lost its quorum for good goes on from one directory (unsafe recovery; DESIGN: Offsets, Identity).
+"""Unsafe recovery: force a new cluster from one data directory after permanent quorum loss.
 
-What the other members had beyond that directory is lost, acknowledged or not. So the directory becomes another cluster,
-of one node, with another id: whoever of the old one comes back is refused. And it is cut where its state was known to
-be committed. What its log has behind is kept, and applied behind the cut; but the old cluster may have had other
-entries in that place, so every offset from there on is of a new era.
+Writes that only other members stored are lost, even if they were acknowledged. The directory therefore becomes a new
+single-node cluster with a new cluster ID, which rejects returning members of the old cluster.
 
-Counter-example without the cut: n1 leads, stores an append that ends at 1_150, and is cut off from n2 and n3 before
-they have it. They elect n2, take another append of the same length, and answer 1_150. Their disks are lost. If n1 now
-took its own append for committed in the same era, 1_150 would be the end of other bytes than a client was told.
+The recovery point is the last entry known to be committed. Later entries in the log are retained and applied, but the
+old cluster may have committed different entries at those indexes. All offsets after the recovery point therefore belong
+to a new generation (DESIGN: Offsets, Identity).
+
+Counter-example without a new generation: leader n1 stores an append that ends at offset 1_150, and is partitioned
+before n2 and n3 receive it. They elect n2, commit a different append of the same length, and return 1_150 to the
+client. Then their disks are lost. If n1 committed its own append in the same generation, 1_150 would refer to different
+bytes than those acknowledged to the client.
 """
 
 from collections.abc import Iterator, Sequence
@@ -27,58 +30,58 @@ from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams.generations import after_loss
 
-# ------------------------------------------------------------------------------------------------ what is there
+# Inspecting data directories
 
 
 class Held(msgspec.Struct, frozen=True):
-    """What a sound store holds of a group."""
+    """Summary of the Raft state in an intact store."""
 
     term: Term
-    """Of the hard state."""
+    """The term in the hard state."""
     last: EntryId
-    """The newest entry of the log."""
+    """The last entry in the log."""
     applied: EntryId
-    """The newest that is in the state: it is known to be committed."""
+    """The last applied entry, which is known to be committed."""
     membership: Membership
-    """In force here."""
+    """The effective membership, which may be uncommitted."""
 
 
 class Found(msgspec.Struct, frozen=True):
-    """A data directory, as it was found."""
+    """The result of inspecting a data directory."""
 
     directory: str
     node: NodeId = NodeId("")
-    """Empty: that cannot be told."""
+    """The node name; empty if it cannot be read."""
     incarnation: int = 0
     cluster: str = ""
-    """Empty: of none, or that cannot be told."""
+    """The cluster ID; empty if the node never joined a cluster or the ID cannot be read."""
     held: Held | None = None
-    """None: it is damaged, or was never used."""
+    """None if the directory is corrupt or was never used."""
     damage: str = ""
-    """Why nothing of it can be used."""
+    """A description of the corruption that makes the directory unusable; empty if there is none."""
 
 
 def read_log(kv: KvView, first: Membership) -> Held:
-    """Read the whole log, so that damage anywhere in it is met, and tell what there is.
+    """Read the entire log to detect corruption, and return a summary.
 
     Args:
         kv: The store.
-        first: Who belonged to it before its log said anything.
+        first: The membership to assume if the store contains none.
 
     Raises:
-        CorruptData: something is damaged or missing.
-        FromNewerBuild: the log has what this build does not know.
+        CorruptData: An entry is corrupt or missing.
+        FromNewerBuild: An entry needs a newer build.
     """
     log, store = RaftLogStore(kv), StreamStore(kv)
     applied = EntryId(Term(store.applied.term), Index(store.applied.index))
     membership, last, expected = store.membership() or first, applied, log.first
     for entry in _entries(kv, Index(0)):
         if entry.index != expected or (entry.index > last.index + 1 and entry.index > applied.index):
-            raise CorruptData(f"the log has entry {entry.index} where entry {expected} belongs")
+            raise CorruptData(f"the log has a gap: expected entry {expected}, found entry {entry.index}")
         if entry.feature_level > FEATURE_LEVEL:
             raise FromNewerBuild(
-                f"log entry {entry.index} needs feature level {entry.feature_level}, this build knows {FEATURE_LEVEL}: "
-                "use the build that wrote it"
+                f"log entry {entry.index} needs feature level {entry.feature_level}, but this build supports "
+                f"{FEATURE_LEVEL}: use the build that wrote it"
             )
         expected = Index(expected + 1)
         if entry.index > applied.index:
@@ -92,11 +95,11 @@ def _membership_in(entry: Entry) -> Membership:
     try:
         return decode(entry.data)
     except ValueError as error:
-        raise CorruptData(f"the membership in log entry {entry.index} cannot be read: {error}") from error
+        raise CorruptData(f"cannot decode the membership in log entry {entry.index}: {error}") from error
 
 
 def read_data(kv: KvView) -> None:
-    """Read all streams; raises CorruptData for what is damaged."""
+    """Read all stream data to detect corruption. Raises ``CorruptData`` if there is any."""
     for _ in kv.scan(Family.DATA, b"", b"\xff"):
         pass
 
@@ -106,21 +109,21 @@ def _entries(kv: KvView, after: Index) -> Iterator[Entry]:
         yield codecs.decode_entry(keys.entry_index(key), value)
 
 
-# ------------------------------------------------------------------------------------------------ which one goes on
+# Choosing the source directory
 
 
 class Choice(msgspec.Struct, frozen=True):
-    """What may be done with the directories that were found. Texts are for people."""
+    """The recovery decision for a set of data directories, with messages for the operator."""
 
     source: Found | None
-    """The one to go on from; None: none, and ``refusal`` says why."""
+    """The directory to recover from, or None if recovery is rejected. ``rejection`` then gives the reason."""
     refusal: str = ""
     lost: tuple[str, ...] = ()
-    """What may be lost, and what is not."""
+    """Descriptions of the data that may be lost."""
 
 
 def choose(found: Sequence[Found], wanted: str | None = None) -> Choice:
-    """Choose the directory that has most: the highest (term, index) of its last entry. ``wanted``: or this one."""
+    """Choose the directory to recover from: ``requested``, or else the one with the most up-to-date log."""
     sound = [each for each in found if each.held is not None]
     if refusal := _mixed(found) or _unusable(found, sound):
         return Choice(None, refusal)
@@ -131,22 +134,22 @@ def choose(found: Sequence[Found], wanted: str | None = None) -> Choice:
     if is_majority(there, voters):
         return Choice(
             None,
-            f"{_listed(there)} {_are(there)} sound, and a majority of the voters ({_listed(voters)}): nothing is lost. "
-            "Next step: start these nodes; a damaged one gets everything from them by itself, and one that is gone "
-            "is replaced by an empty one, started under its name with --join",
+            f"{_listed(there)} {_are(there)} intact, which is a majority of the voters ({_listed(voters)}), so no "
+            "recovery is needed. Next step: start these nodes. A corrupt node then restores itself from them. "
+            "To replace a lost node, start an empty one under its name with --join",
         )
     if best.held.last.index == 0:
-        return Choice(None, "the sound directories hold nothing: there is nothing to go on from")
+        return Choice(None, "the intact directories are empty, so there is nothing to recover")
     source = best if wanted is None else next((each for each in found if each.directory == wanted), None)
     if source is None:
-        return Choice(None, f"--from {wanted} is none of the directories given")
+        return Choice(None, f"--from {wanted} is not one of the given directories")
     if source.held is None:
-        return Choice(None, f"{source.directory} is damaged, and nothing goes on from it: {source.damage}")
+        return Choice(None, f"cannot recover from {source.directory} because it is corrupt: {source.damage}")
     return Choice(source, "", tuple(_may_be_lost(source, source.held, best, found, there)))
 
 
 def _has(found: Found) -> tuple[int, int]:
-    """How much is there: of two logs, the later term has all that was ever committed before it (thesis 3.6.1)."""
+    """Return the sort key for how up to date a log is: its last term, then its last index (thesis 3.6.1)."""
     assert found.held is not None
     return found.held.last.term, found.held.last.index
 
@@ -157,26 +160,26 @@ def _is_voter(found: Found, membership: Membership) -> bool:
 
 
 def _mixed(found: Sequence[Found]) -> str:
-    """Why these directories are not to be compared, if so."""
+    """Return an error message if the directories are from different clusters or are copies, otherwise ""."""
     clusters = {each.cluster: each for each in found if each.cluster}
     if len(clusters) > 1:
-        told = ", ".join(f"{each.directory} is of {name}" for name, each in sorted(clusters.items()))
-        return f"the directories are of different clusters: {told}. Next step: give those of one cluster only"
+        told = ", ".join(f"{each.directory} belongs to {name}" for name, each in sorted(clusters.items()))
+        return f"the directories belong to different clusters: {told}. Next step: pass only those of one cluster"
     known: dict[int, Found] = {}
     for each in found:
         if each.incarnation and (other := known.setdefault(each.incarnation, each)) is not each:
-            return f"{other.directory} and {each.directory} are copies of one directory. Next step: give one of them"
+            return f"{other.directory} and {each.directory} are copies of one directory. Next step: pass only one"
     return ""
 
 
 def _unusable(found: Sequence[Found], sound: Sequence[Found]) -> str:
     for each in found:
         if not each.cluster and not each.damage:
-            return f"{each.directory} is of no cluster. Next step: leave it out"
+            return f"{each.directory} does not belong to a cluster. Next step: omit it"
     if not sound:
         return (
-            "no directory is sound: nothing can be recovered from them, and nothing was changed. Next step: keep them, "
-            "and put back a copy of one from before the damage"
+            "no directory is intact, so recovery is impossible; nothing was changed. Next step: keep the directories, "
+            "and restore a copy of one from before the corruption"
         )
     return ""
 
@@ -186,54 +189,51 @@ def _may_be_lost(
 ) -> Iterator[str]:
     missing = [node for node in held.membership.voters if node not in there]
     yield (
-        f"{_listed(missing)} may have stored and acknowledged more than entry {held.last.index} of term "
-        f"{held.last.term}, the last in {source.directory}: if so, it is lost for good"
+        f"{_listed(missing)} may have stored and acknowledged writes after entry {held.last.index} of term "
+        f"{held.last.term}, the last entry in {source.directory}; any such writes are permanently lost"
     )
     unseen = [node for node in missing if not any(each.node == node for each in found)]
     if unseen:
-        yield f"no directory of {_listed(unseen)} was given: if one is left, give it too, for it may hold more"
+        yield f"no directory was given for {_listed(unseen)}; if one still exists, pass it too, as it may be newer"
     if best.held is not None and _has(best) > _has(source):
         yield (
-            f"{best.directory} holds more (entry {best.held.last.index} of term {best.held.last.term}), and is not "
-            "chosen: what only it has is lost"
+            f"{best.directory} has a newer log (entry {best.held.last.index} of term {best.held.last.term}) but was "
+            "not chosen; writes that exist only there are lost"
         )
     if held.last.index > held.applied.index:
         yield (
-            f"entries {held.applied.index + 1} to {held.last.index} are not known to have been acknowledged: they are "
-            "kept, and what they append gets other offsets than the clients may have been told"
+            f"entries {held.applied.index + 1} to {held.last.index} are not known to be committed; they are "
+            "retained, but their appends get new offsets, which differ from any that clients received"
         )
-    yield (
-        "an offset that a client has of what is lost is answered 410; streams that were created, deleted or closed "
-        "in it are as they were before"
-    )
+    yield ("reads at an offset of lost data return 410; any lost creation, deletion or closure of a stream is undone")
 
 
 def _listed(nodes: Sequence[str]) -> str:
-    return ", ".join(nodes[:-1]) + (" and " if len(nodes) > 1 else "") + nodes[-1] if nodes else "nobody"
+    return ", ".join(nodes[:-1]) + (" and " if len(nodes) > 1 else "") + nodes[-1] if nodes else "no node"
 
 
 def _are(nodes: Sequence[str]) -> str:
     return "is" if len(nodes) == 1 else "are"
 
 
-# ------------------------------------------------------------------------------------------------ going on
+# Forcing a new cluster
 
 
 def go_on(kv: KvView, held: Held, member: Member, drawn: int) -> WriteBatch:
-    """What makes a store that of a cluster of one, in a single batch.
+    """Return the batch that atomically converts a store into that of a new single-node cluster.
 
-    The state as of the last applied entry is what a snapshot would have brought: nobody is ever sent an older entry,
-    for those are gone, and with the state everybody gets the floor for generations.
+    The applied state is treated like an installed snapshot, and the log up to it is deleted. A node that joins later
+    therefore receives a snapshot, which carries the lower bound for offset generations.
 
     Args:
         kv: The store.
-        held: What the store holds.
-        member: This node under its new incarnation: the whole membership.
-        drawn: See ``eras.after_loss``.
+        held: The store's Raft state.
+        member: This node with its new instance ID. It becomes the only member.
+        drawn: A random number that separates the generations of different recoveries (see ``after_loss``).
 
     Raises:
-        CorruptData: an entry is damaged.
-        ValueError: see ``eras.after_loss``.
+        CorruptData: An entry is corrupt.
+        ValueError: ``after_loss`` cannot choose a new generation.
     """
     batch = WriteBatch()
     applied = StreamStore(kv).applied
@@ -241,7 +241,8 @@ def go_on(kv: KvView, held: Held, member: Member, drawn: int) -> WriteBatch:
         if entry.kind is EntryKind.COMMANDS:
             continue
         if entry.index == applied.index + 1:
-            # It changes nothing in the state. So the first entry of all is behind the cut, whatever was applied.
+            # This entry changes no stream, so mark it as applied. The log's very first entry is thus always deleted,
+            # even if nothing was applied.
             applied = replace(applied, index=entry.index, term=entry.term, cluster_ms=entry.cluster_ms)
         elif entry.kind is EntryKind.MEMBERSHIP:
             batch.put(Family.LOG, keys.entry(entry.index), codecs.encode_entry(_emptied(entry)))
@@ -258,7 +259,7 @@ def go_on(kv: KvView, held: Held, member: Member, drawn: int) -> WriteBatch:
 
 
 def _emptied(entry: Entry) -> Entry:
-    """An entry that does nothing, in the place of one with a membership of the old cluster."""
+    """Return a no-op entry to replace a membership entry of the old cluster."""
     return _sealed(replace(entry, kind=EntryKind.NOOP, data=b""))
 
 

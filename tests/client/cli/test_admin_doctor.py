@@ -72,7 +72,7 @@ def test_one_address_leads_to_all_nodes_that_run_and_none_need_lead(
         assert "[+]leader: " in found["n2/ready.txt"]
         assert "durable_streams_raft_term" in found["n3/metrics.txt"]
         assert 'node = "n1"' in found["n1/settings.toml"]
-        assert "LeaderChanged" in found["n1/log.txt"]
+        assert "leader changed" in found["n1/log.txt"]
         assert "rocksdict" in json.loads(found["n1/process.json"])["packages"]
         pids = [cluster.pids[name] for name in cluster.names[:2]]
         for pid in pids:

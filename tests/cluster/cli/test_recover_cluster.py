@@ -127,7 +127,7 @@ def test_two_of_three_are_damaged_and_the_third_goes_on(tmp_path: Path) -> None:
     servers = members(tmp_path, cluster)
     places = [str(each.folder / "data") for each in servers.values()]
     _, said = recover(*places, code=1)
-    assert "n1, n2 and n3 are sound, and a majority of the voters" in said
+    assert "n1, n2 and n3 are intact, which is a majority of the voters" in said
     for name in ("n2", "n3"):
         damage(servers[name].folder / "data")
 
@@ -185,19 +185,19 @@ def is_looked_at_and_recovered(places: list[str], cluster: str) -> None:
     out, said = recover(*places)
     assert "chosen" in out
     assert f"WARNING: this would replace cluster {cluster}" in said
-    assert "n2 and n3 may have stored and acknowledged more" in said
+    assert "n2 and n3 may have stored and acknowledged writes" in said
     assert "nothing was changed" in said
     _, said = recover("--unsafe", *places, code=2)
     assert f"cannot prompt for confirmation without a terminal. Next step: add --yes {cluster}" in said
     _, said = recover("--unsafe", "--yes", "c-other", *places, code=1)
     assert "Nothing was changed" in said
     _, said = recover("--unsafe", "--from", places[1], "--yes", cluster, *places, code=1)
-    assert "is damaged, and nothing goes on from it" in said
+    assert "because it is corrupt" in said
     out, said = recover("--unsafe", "--yes", cluster, *places)
     assert "WARNING: this replaces cluster" in said
     assert "with n1 as its only member" in out
     _, said = recover(places[0], code=1)
-    assert "n1 is sound, and a majority of the voters (n1)" in said
+    assert "n1 is intact, which is a majority of the voters (n1)" in said
 
 
 def two_join_with_empty_directories(servers: dict[str, Server], stream: str, beyond: str) -> None:

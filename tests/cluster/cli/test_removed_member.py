@@ -71,7 +71,7 @@ def test_it_knows_says_so_and_ends_at_once(tmp_path: Path) -> None:
         assert [line for line in said if line.startswith("event: ")][-1] == "event: control"
         assert httpx.post(others[0].stream("s"), headers=TEXT, content="2;").status_code == 204
         assert leaves.process is not None
-        assert leaves.process.errors.count("this node was removed from the cluster, as ") == 1
+        assert leaves.process.errors.count("this node was removed from the cluster; ") == 1
         assert leaves.stop() == 0
 
         # Restarted on its old directory, the node reports its removal again and keeps its data.

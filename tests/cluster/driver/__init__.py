@@ -1,1 +1,1 @@
-"""The shell: driver, service and jobs."""
+"""Tests for the driver, the asyncio shell around the replica."""

@@ -1,4 +1,4 @@
-"""Changes of the membership through the driver of a node: whoever asks is answered."""
+"""Configuration changes through the driver: every request gets a result."""
 
 import asyncio
 
@@ -12,14 +12,14 @@ N4, N5 = NodeId("n4"), NodeId("n5")
 
 
 class Unreachable:
-    """Whoever is added does not run yet."""
+    """A transport on which every send fails, as if the added members were not running yet."""
 
     def send(self, to: NodeId, payload: bytes, kind: Kind) -> bool:
         return False
 
 
 def test_what_is_asked_of_a_node_that_is_alone_again_does_not_wait_for_others() -> None:
-    """Of a node without others no message makes a turn, and no tick does."""
+    """A sole member gets no message or tick that would trigger the next step."""
 
     async def play() -> None:
         world = await started(transport=Unreachable())

@@ -1,4 +1,4 @@
-"""The disk's thread: order, failures, and an end that comes even when a sync hangs."""
+"""The disk thread: ordering, failures, and shutdown while an fsync hangs."""
 
 import asyncio
 import threading
@@ -13,7 +13,7 @@ Outcome = BaseException | None
 
 
 class Store:
-    """Of a ``Kv``, what the disk's thread calls; a sync waits until ``working``."""
+    """The part of ``Kv`` that the disk thread calls. ``sync`` and ``reclaim`` block until ``unblocked`` is set."""
 
     def __init__(self, failure: Exception | None = None) -> None:
         self.calls: list[str] = []
@@ -56,7 +56,7 @@ def test_close_waits_for_what_is_queued() -> None:
         disk.sync(outcomes.append)
         disk.sync(outcomes.append, then_flush=True)
         assert disk.close()
-        assert disk.close(), "a second call finds it ended"
+        assert disk.close(), "close should be idempotent"
         assert store.calls == ["sync", "sync", "flush"]
         await asyncio.sleep(0)
         assert outcomes == [None, None]
@@ -93,8 +93,8 @@ def test_close_gives_up_on_a_sync_that_hangs() -> None:
     before = disk_threads()
     asyncio.run(main())
     (thread,) = (one for one in disk_threads() if one not in before)
-    assert thread.daemon, "the process must be able to end"
-    # A hung disk that comes back after the loop has closed tells nobody, and its thread ends.
+    assert thread.daemon, "the thread must not block process exit"
+    # If the disk recovers after the loop has closed, no callback runs and the thread ends.
     store.working.set()
     thread.join(10)
     assert not thread.is_alive()
@@ -116,7 +116,7 @@ def test_a_store_that_does_not_close_is_given_up() -> None:
         store.working.clear()
         assert not disk.release(timeout_s=0.05)
         (thread,) = (one for one in threading.enumerate() if one.name == "close")
-        assert thread.daemon, "the process must be able to end"
+        assert thread.daemon, "the thread must not block process exit"
         store.working.set()
         thread.join(10)
         assert disk.release()

@@ -1,4 +1,4 @@
-"""A disk that runs full: refused early, while reads and deletes go on, and taken again when there is room."""
+"""Low disk space: appends are rejected early, reads and deletes still work, and freed space is used again."""
 
 import asyncio
 import json
@@ -33,12 +33,12 @@ async def look(world: World, free: int) -> None:
     await settle()
 
 
-# --- The room that is known
+# --- Free space accounting
 
 
 def test_it_refuses_below_what_is_wanted_and_takes_a_quarter_above() -> None:
     space = DiskSpace()
-    assert space.has(2**60), "nothing was ever seen: in memory"
+    assert space.has(2**60), "space should be unlimited before the first measurement"
     for free, refusing in ((101, False), (100, False), (99, True), (124, True), (125, False), (99, True), (500, False)):
         space.see(room(free * MIB))
         assert space.refusing == refusing, free
@@ -46,13 +46,13 @@ def test_it_refuses_below_what_is_wanted_and_takes_a_quarter_above() -> None:
 
 @given(st.integers(0, 900), st.integers(0, 300), st.integers(0, 300), st.integers(0, 300), st.integers(0, 400))
 def test_what_is_let_in_at_a_glance_is_let_in_by_the_rule(
-    free: int, unwritten: int, covered: int, spent: int, coming: int
+    free: int, unwritten: int, covered: int, written: int, incoming: int
 ) -> None:
     space = DiskSpace()
     space.see(room(free * MIB, unwritten=unwritten * MIB, covered=covered * MIB))
-    space.spend(spent * MIB)
-    beyond = max(0, unwritten + spent + coming - covered)
-    assert space.has(coming * MIB) == (free >= 100 and free - spent - coming - 2 * beyond >= 100)
+    space.spend(written * MIB)
+    beyond = max(0, unwritten + written + incoming - covered)
+    assert space.has(incoming * MIB) == (free >= 100 and free - written - incoming - 2 * beyond >= 100)
 
 
 def test_what_others_are_told_does_not_change_with_every_byte() -> None:
@@ -93,7 +93,7 @@ def test_a_little_is_spared_as_long_as_all_that_memtables_hold_can_be_written_ou
     space.see(room(WANTED // 8 + 300, unwritten=100, covered=WANTED))
     assert space.spares(50)
     assert not space.spares(51)
-    space.spend(20)  # less is free, and more is to be written out
+    space.spend(20)  # Reduces free space and adds to the next flush.
     assert space.spares(40)
     assert not space.spares(41)
 
@@ -103,7 +103,7 @@ def test_what_is_coming_must_not_touch_what_is_wanted() -> None:
     space.see(room(WANTED + 10))
     assert space.has(10)
     assert not space.has(11)
-    assert not space.refusing, "smaller ones go on"
+    assert not space.refusing, "smaller writes should still be accepted"
 
 
 def test_what_was_written_since_the_look_counts() -> None:
@@ -114,7 +114,7 @@ def test_what_was_written_since_the_look_counts() -> None:
     space.spend(30)
     assert space.has(10)
     assert not space.has(11)
-    space.see(room(WANTED + 40))  # knows of the 60, not of the 30
+    space.see(room(WANTED + 40))  # The measurement includes the 60 bytes but not the 30.
     assert space.free == WANTED + 10
     assert space.has(10)
     assert not space.has(11)
@@ -123,7 +123,7 @@ def test_what_was_written_since_the_look_counts() -> None:
 def test_what_memtables_hold_beyond_what_is_usual_takes_room_twice_more() -> None:
     space = DiskSpace()
     space.see(room(WANTED + 100, unwritten=30, covered=50))
-    assert space.has(40)  # of 70, 20 are beyond
+    assert space.has(40)  # 20 of these 70 bytes exceed what the reserve covers.
     assert space.has(46)
     assert not space.has(47)
     space.spend(20)
@@ -145,7 +145,7 @@ def test_it_says_what_it_sees() -> None:
     space = DiskSpace()
     assert (str(space), dict(space.metrics())) == ("in memory", {})
     space.see(room(70 * MIB))
-    assert str(space) == "70 of 1000 MiB free, 100 wanted"
+    assert str(space) == "70 of 1000 MiB free, 100 MiB reserve"
     assert space.metrics() == {
         "free_bytes": 70 * MIB,
         "size_bytes": 1000 * MIB,
@@ -154,7 +154,7 @@ def test_it_says_what_it_sees() -> None:
     }
 
 
-# --- A node on such a disk
+# --- A node with low disk space
 
 
 def test_a_full_disk_refuses_what_grows_and_does_the_rest(caplog: pytest.LogCaptureFixture) -> None:
@@ -170,17 +170,17 @@ def test_a_full_disk_refuses_what_grows_and_does_the_rest(caplog: pytest.LogCapt
             await world.streams.create(create("new"))
         assert await content(world, "s") == b"kept"
         assert not await alive(world, "new")
-        assert isinstance(await world.streams.create(create("s", ttl_s=100)), Created), "it is there: nothing grows"
+        assert isinstance(await world.streams.create(create("s", ttl_s=100)), Created), "the stream already exists"
         closed = await world.streams.append(Append("t", "text/plain", b"", True, None, None))
         assert isinstance(closed, Appended)
         assert closed.closed
         assert isinstance(await world.streams.delete(Delete("t")), Deleted)
         await asyncio.sleep(50)
-        assert isinstance(await world.streams.read("s", From.START), Page)  # renews the window: a touch is recorded
+        assert isinstance(await world.streams.read("s", From.START), Page)  # Renews the TTL, which appends a log entry.
         await asyncio.sleep(200)
-        assert not await alive(world, "s"), "expiry goes on"
+        assert not await alive(world, "s"), "streams should still expire"
         assert len(caplog.records) == 1
-        assert "where it leads, appends and new streams get 507; reads, deletes, expiry go on" in caplog.text
+        assert "below the reserve; rejecting appends and new streams with 507" in caplog.text
 
     with caplog.at_level(logging.WARNING):
         simulate(main)
@@ -200,7 +200,7 @@ def test_a_batch_that_is_there_is_answered_on_a_full_disk() -> None:
         assert isinstance(again, Appended)
         assert again.duplicate
         assert isinstance(await batch(0, 7), ProducerFenced)
-        for epoch, seq in ((1, 1), (1, 2), (2, 0), (2, 1)):  # a gap may be closed by what is in flight
+        for epoch, seq in ((1, 1), (1, 2), (2, 0), (2, 1)):  # A write in flight could close a sequence gap.
             with pytest.raises(StorageFull):
                 await batch(epoch, seq)
 
@@ -208,7 +208,7 @@ def test_a_batch_that_is_there_is_answered_on_a_full_disk() -> None:
 
 
 def test_what_only_asks_is_refused_before_its_entries_fill_the_disk() -> None:
-    """The same body sent again and again stores nothing, and is an entry of the log each time."""
+    """A duplicate batch stores nothing, but each copy becomes a log entry with the full body."""
 
     async def main() -> None:
         world = await started()
@@ -220,7 +220,7 @@ def test_what_only_asks_is_refused_before_its_entries_fill_the_disk() -> None:
             await world.streams.append(batch)
         with pytest.raises(StorageFull):
             await world.streams.create(replace(create("s"), body=b"x" * MIB))
-        assert isinstance(await world.streams.create(create("s")), Created), "without a body it takes next to nothing"
+        assert isinstance(await world.streams.create(create("s")), Created), "a create without a body should fit"
         await look(world, WANTED // 2 + 3 * MIB)
         assert isinstance(await world.streams.append(batch), Appended)
 
@@ -236,7 +236,7 @@ def test_room_again_is_used_without_a_restart(caplog: pytest.LogCaptureFixture) 
             await world.streams.append(append("s"))
         await look(world, WANTED * 5 // 4)
         assert isinstance(await world.streams.append(append("s")), Appended)
-        assert "appends are taken again" in caplog.text
+        assert "free disk space recovered; accepting appends" in caplog.text
 
     with caplog.at_level(logging.INFO):
         simulate(main)
@@ -291,7 +291,7 @@ def test_a_fault_that_a_look_finds_ends_the_node() -> None:
         world = await started()
         world.disk.failure = StorageError("compaction failed in 000012.sst")
         world.driver._ready_loop.check_disk()
-        world.driver._ready_loop.check_disk()  # one at a time
+        world.driver._ready_loop.check_disk()  # Ignored, because a check is in flight.
         await settle()
         assert world.fatal == [world.disk.failure]
 

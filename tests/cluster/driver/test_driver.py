@@ -1,4 +1,4 @@
-"""In which order a leader tells what became of writes: those who wait here, and its followers."""
+"""The order in which a leader completes local writes and sends the commit index to its followers."""
 
 import asyncio
 
@@ -13,16 +13,16 @@ from tests.support.virtual_time_node import simulate
 
 
 def news(followers: Followers, path: str) -> int:
-    """How many followers were told that the entry with this path is committed, in a message that has no entry."""
+    """Count the empty AppendEntries messages whose commit index covers the entry that contains ``path``."""
     sent = [message for _, message in followers.heard if isinstance(message, AppendEntries)]
     index = next(each.index for message in sent for each in message.entries if path.encode() in each.data)
     return sum(1 for message in sent if message.commit >= index and not message.entries)
 
 
 @pytest.mark.parametrize(
-    ("writes", "heard_before"), [(1, 0), (MAX_EAGER_COMPLETIONS, 0), (MAX_EAGER_COMPLETIONS + 1, 2)]
+    ("writes", "updates_before"), [(1, 0), (MAX_EAGER_COMPLETIONS, 0), (MAX_EAGER_COMPLETIONS + 1, 2)]
 )
-def test_few_are_answered_before_news_is_sent_and_many_after(writes: int, heard_before: int) -> None:
+def test_few_are_answered_before_news_is_sent_and_many_after(writes: int, updates_before: int) -> None:
     async def main() -> None:
         driver, followers = await leading()
         heard: list[int] = []
@@ -34,7 +34,7 @@ def test_few_are_answered_before_news_is_sent_and_many_after(writes: int, heard_
             driver.group.propose(create(f"stream-{number}"), 100).then(told)
         await asyncio.sleep(0.001)
         assert len(heard) == writes
-        assert set(heard) == {heard_before}
+        assert set(heard) == {updates_before}
         assert news(followers, "stream-0") == 2
 
     simulate(main)

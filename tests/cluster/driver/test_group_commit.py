@@ -1,4 +1,4 @@
-"""What waiting for writers brings and costs them, on simulated time and a disk whose syncs take ``SYNC_S``."""
+"""Latency gains and costs of adaptive group commit, in simulated time with fsyncs that take ``SYNC_S``."""
 
 import asyncio
 from functools import partial
@@ -12,38 +12,38 @@ from tests.support.virtual_time_node import World, append, create, simulate, sta
 
 SYNC_S = 0.004
 LOAD_S = 5
-"""Of writes that come by their own clock: in the first second the leader finds out that they do."""
+"""Duration of an open-loop load. The leader needs the first second to learn that lingering does not help."""
 
 
 async def node() -> World:
     world = await started()
     await world.streams.create(create("s"))
     sync, loop = world.disk.sync, asyncio.get_running_loop()
-    world.disk.sync = lambda done, **how: loop.call_later(SYNC_S, partial(sync, done, **how))
+    world.disk.sync = lambda done, **options: loop.call_later(SYNC_S, partial(sync, done, **options))
     return world
 
 
 async def syncs_waited(world: World, after_s: float, size: int = 1) -> float:
-    """Append after a while; as long as how many syncs that took."""
+    """Append after a delay, and return the latency in multiples of ``SYNC_S``."""
     await asyncio.sleep(after_s)
     begun_s = asyncio.get_running_loop().time()
     await world.streams.append(append("s", b"x" * size))
     return (asyncio.get_running_loop().time() - begun_s) / SYNC_S
 
 
-async def in_turn(world: World, writers: int, away_s: float, times: int = 100, size: int = 1) -> list[float]:
-    """Each sends the next append some time after its answer."""
+async def in_turn(world: World, writers: int, think_s: float, times: int = 100, size: int = 1) -> list[float]:
+    """Run writers that each send their next append shortly after the previous one completes."""
     chance = Random(1)
 
     async def write() -> list[float]:
-        return [await syncs_waited(world, chance.uniform(away_s / 2, away_s), size) for _ in range(times)]
+        return [await syncs_waited(world, chance.uniform(think_s / 2, think_s), size) for _ in range(times)]
 
     return [each for waits in await asyncio.gather(*(write() for _ in range(writers))) for each in waits]
 
 
-async def by_their_clock(world: World, a_second: int) -> list[float]:
+async def by_their_clock(world: World, rate: int) -> list[float]:
     chance = Random(1)
-    return await asyncio.gather(*(syncs_waited(world, chance.uniform(0, LOAD_S)) for _ in range(LOAD_S * a_second)))
+    return await asyncio.gather(*(syncs_waited(world, chance.uniform(0, LOAD_S)) for _ in range(LOAD_S * rate)))
 
 
 @pytest.mark.parametrize("writers", [2, 32])
@@ -94,8 +94,8 @@ def test_many_or_large_writes_take_turns(writers: int, size: int) -> None:
     simulate(main)
 
 
-LOADS = {f"{rate} a second": partial(by_their_clock, a_second=rate) for rate in (50, 200, 500, 2000)}
-LOADS |= {f"{ms} ms away": partial(in_turn, writers=16, away_s=ms / 1000) for ms in (5, 10, 20, 100)}
+LOADS = {f"open loop, {rate}/s": partial(by_their_clock, rate=rate) for rate in (50, 200, 500, 2000)}
+LOADS |= {f"closed loop, {ms} ms": partial(in_turn, writers=16, think_s=ms / 1000) for ms in (5, 10, 20, 100)}
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Turns that would do nothing are left out, and nothing waits for them."""
+"""The Ready loop skips steps that would do nothing, without delaying any work."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from tests.support.virtual_time_node import append, create, settle, simulate
 
 
 def test_an_entry_takes_a_leader_two_turns() -> None:
-    """One appends it, one applies it; its own sync and the second follower's answer need none."""
+    """One step appends the entry and one applies it. The leader's fsync and the second reply need none."""
 
     async def main() -> None:
         driver, _ = await leading()
@@ -35,14 +35,14 @@ def test_what_comes_while_an_entry_is_under_way_is_not_forgotten() -> None:
             waiting.append(driver.group.propose(append("s"), 0))
         begun = asyncio.get_running_loop().time()
         await asyncio.gather(*waiting)
-        assert asyncio.get_running_loop().time() - begun < 0.01, "no timer had to help"
+        assert asyncio.get_running_loop().time() - begun < 0.01, "the writes should not wait for a timer"
         driver.close()
 
     simulate(main)
 
 
 def test_who_acknowledges_what_there_never_was_ends_the_node() -> None:
-    """One of the two lost what it promised; to go on could lose what was acknowledged."""
+    """Either the leader or the follower has lost durable state, so continuing could lose acknowledged writes."""
 
     async def main() -> None:
         driver, followers = await leading()

@@ -1,4 +1,4 @@
-"""A leader that ends hands over and goes on serving until another one leads."""
+"""Leadership transfer: the leader keeps serving until another node has taken over."""
 
 import asyncio
 
@@ -17,13 +17,13 @@ def test_it_waits_until_another_one_leads() -> None:
         driver, followers = await leading()
         handing = asyncio.ensure_future(driver.transfer_leadership())
         await settle()
-        assert followers.told, "the next one is told to stand"
-        assert not handing.done(), "nobody else leads yet"
+        assert followers.told, "the transferee should receive TimeoutNow"
+        assert not handing.done(), "there is no new leader yet"
         term = driver.replica.core.term
         followers.deliver(followers.told[0], Heartbeat(Term(term + 1), Index(0), 0))
         await settle()
         assert handing.done()
-        assert len(set(followers.told)) == 1, "one is told, not one after the other"
+        assert len(set(followers.told)) == 1, "only one follower should receive TimeoutNow"
         driver.close()
 
     simulate(main)
@@ -80,7 +80,7 @@ def test_others_may_go_meanwhile() -> None:
         for _ in range(ATTEMPTS):
             followers.leave(other)
             await settle()
-        assert not handing.done(), "the one that was told may yet lead"
+        assert not handing.done(), "the transferee may still win its election"
         handing.cancel()
         driver.close()
 
@@ -88,7 +88,7 @@ def test_others_may_go_meanwhile() -> None:
 
 
 def test_when_all_go_it_waits_for_none() -> None:
-    """As when the machines of a cluster are shut down together."""
+    """This happens when all machines of a cluster are shut down together."""
 
     async def main() -> None:
         driver, followers = await leading()

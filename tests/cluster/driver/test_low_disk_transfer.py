@@ -1,4 +1,4 @@
-"""Several nodes whose disks run full: another one leads, a majority without room refuses, and each says so."""
+"""Low disk space in a cluster: leadership transfer, rejection when a quorum is low on space, and logging."""
 
 import asyncio
 import logging
@@ -33,7 +33,7 @@ WANTED = 100 * MIB
 async def look(driver: Driver, free_mib: int) -> None:
     driver._ready_loop._kv.space = Space(free_mib * MIB, 1000 * MIB, WANTED, 0, 1000 * MIB)  # type: ignore[attr-defined]
     driver._ready_loop.check_disk()
-    await asyncio.sleep(0.5)  # heartbeats and their answers
+    await asyncio.sleep(0.5)  # Allow a round of heartbeats and replies.
 
 
 def making_way(driver: Driver) -> DiskPressureMonitor:
@@ -47,19 +47,19 @@ async def looks(way: DiskPressureMonitor, count: int = LOW_DISK_CHECKS) -> None:
 
 
 def told(followers: Followers) -> list[NodeId]:
-    """Who is told to stand, each once."""
+    """Return the distinct followers that received TimeoutNow."""
     return list(dict.fromkeys(followers.told))
 
 
-@pytest.mark.parametrize(("free", "enough"), [(124, LOW_DISK_CHECKS), (100, LOW_DISK_CHECKS), (99, 1), (10, 1)])
-def test_a_leader_whose_disk_runs_full_lets_one_with_room_lead(free: int, enough: int) -> None:
+@pytest.mark.parametrize(("free", "checks"), [(124, LOW_DISK_CHECKS), (100, LOW_DISK_CHECKS), (99, 1), (10, 1)])
+def test_a_leader_whose_disk_runs_full_lets_one_with_room_lead(free: int, checks: int) -> None:
     async def main() -> None:
         driver, followers = await leading()
         way = making_way(driver)
         followers.rooms = {NEXT: Room.ENOUGH, OTHER: Room.PLENTY}
         await look(driver, free)
-        await looks(way, enough - 1)
-        assert not followers.told, "perhaps all are on one disk, and the others do not know yet"
+        await looks(way, checks - 1)
+        assert not followers.told, "followers on the same disk may not have reported low space yet"
         await looks(way, 1)
         assert told(followers) == [OTHER]
         driver.close()
@@ -73,7 +73,7 @@ def test_it_goes_on_where_nobody_has_plenty() -> None:
         way = making_way(driver)
         await look(driver, 125)
         await looks(way)
-        assert not followers.told, "it has plenty itself"
+        assert not followers.told, "the leader's own disk is healthy"
         followers.rooms = {NEXT: Room.ENOUGH, OTHER: Room.LOW}
         await look(driver, 99)
         await looks(way)
@@ -89,7 +89,7 @@ def test_it_makes_way_once_in_a_while() -> None:
         way = making_way(driver)
         await look(driver, 99)
         await looks(way)
-        await asyncio.sleep(10)  # Who was told did not stand.
+        await asyncio.sleep(10)  # The transferee never campaigns.
         followers.told.clear()
         await looks(way, 3 * LOW_DISK_CHECKS)
         assert not followers.told
@@ -116,7 +116,7 @@ def test_a_follower_gives_the_leader_what_its_own_disk_has_no_room_for() -> None
         assert [proposal.command for each in given for proposal in each.proposals] == [create("s")]
         way = making_way(driver)
         await looks(way)
-        assert not followers.told, "it does not lead"
+        assert not followers.told, "a follower should not start a transfer"
         driver.close()
 
     simulate(main)

@@ -1,4 +1,4 @@
-"""What ``/metrics`` shows of a node's part in Raft."""
+"""The Raft and storage metrics that the driver exports."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Who is woken, or answered, finds what that was for, whatever the store did in between."""
+"""Readers are notified only after the store has accepted the data, even across a write stall."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from durable_streams_cluster.storage.kv import WriteBatch
 from tests.support.virtual_time_node import append, create, simulate, started
 
 
-@pytest.mark.parametrize("after", [0, 1], ids=["the entry", "what it does"])
+@pytest.mark.parametrize("after", [0, 1], ids=["stall on append", "stall on apply"])
 def test_a_reader_that_is_woken_finds_what_the_store_refused_at_first(after: int) -> None:
     async def main() -> None:
         world = await started()

@@ -1,4 +1,4 @@
-"""A node that was removed from its cluster: how it comes to know, and what those get who ask it for something."""
+"""A node that was removed from its cluster: how it detects the removal and how it fails requests."""
 
 import asyncio
 import logging
@@ -35,7 +35,7 @@ def membership(index: int, members: Membership) -> Entry:
 
 
 async def following(kv: StallingKv | None = None) -> tuple[Driver, Followers]:
-    """The first of three, led by the next one, and no longer than that is heard."""
+    """Start one node of three as a follower of ``NEXT``, which sends a single heartbeat."""
     driver, others = one_of(THREE, kv)
     await start_driver(driver)
     others.deliver(NEXT, Heartbeat(TERM, Index(0), 0))
@@ -93,7 +93,7 @@ def test_what_a_leader_was_given_may_be_stored_and_nobody_hears_that_it_is_not()
             others.leave(peer)
         await asyncio.sleep(Limits().proposal_timeout_s - 1)
         driver.give_up_overdue()
-        assert got(writing) == [], "its outcome may be on its way"
+        assert got(writing) == [], "the outcome may still arrive"
         await asyncio.sleep(2)
         driver.give_up_overdue()
         (error,) = got(writing)
@@ -130,7 +130,7 @@ def test_who_is_told_while_it_ends_waits_no_longer() -> None:
         driver.begin_shutdown()
         ending = asyncio.ensure_future(driver.drain())
         await settle()
-        assert got(writing) == [], "a member waits for its leader"
+        assert got(writing) == [], "a member should wait for its leader"
         assert not ending.done()
         driver.mark_removed("n2")
         (error,) = got(writing)
@@ -161,12 +161,12 @@ def test_its_own_log_says_so_once_that_is_committed_and_again_at_the_next_start(
         others.deliver(NEXT, AppendEntries(TERM, NOTHING, (membership(1, THREE), membership(2, left)), Index(1)))
         await settle()
         assert driver.replica.core.membership == left
-        assert not driver.status().removal_notice, "it may yet be taken back"
+        assert not driver.status().removal_notice, "an uncommitted removal may still be reverted"
         assert driver.status().removal_notice == ""
         others.deliver(NEXT, AppendEntries(TERM, EntryId(TERM, Index(2)), (), Index(2)))
         await settle()
         assert driver.status().removal_notice.startswith(
-            "removed from the cluster, as its own log says; its data is kept"
+            "removed from the cluster (reported by the local log); its data is kept"
         )
         driver.close()
 
@@ -177,7 +177,7 @@ def test_its_own_log_says_so_once_that_is_committed_and_again_at_the_next_start(
         assert starting.done()
         serving = asyncio.ensure_future(again.wait_until_serving())
         await asyncio.sleep(60)
-        assert not serving.done(), "it is never served again, and its process goes on"
+        assert not serving.done(), "a removed node should keep running but never serve"
         serving.cancel()
         again.close()
 
@@ -225,11 +225,13 @@ def test_operators_are_told_once_and_what_to_do(caplog: pytest.LogCaptureFixture
             for by in ("n2", "n3", "n2"):
                 driver.mark_removed(by)
         text = (
-            "removed from the cluster, as n2 says; its data is kept. Next step: stop this node; to let it join again, "
-            "empty /somewhere and start it with --join"
+            "removed from the cluster (reported by n2); its data is kept. Next step: stop this node; "
+            "to let it join again, empty /somewhere and start it with --join"
         )
         assert driver.status().removal_notice == text
-        assert [record.message for record in caplog.records] == [f"this node was {text}"]
+        (record,) = caplog.records
+        assert record.message.startswith("this node was removed from the cluster; stop it")
+        assert vars(record)["fields"] == {"reported_by": "n2", "data_dir": "/somewhere"}
         driver.close()
 
     simulate(main)
@@ -243,6 +245,6 @@ def test_a_peer_says_so_and_whoever_asks_for_a_change_hears_of_it() -> None:
             assert made.driver.removed_by == [NodeId("n3")]
             assert (await made.change(Remove(N1))).message == "removed, says n3"
         made.node.transport._told_removed(N2)
-        assert made.driver.removed_by == [N3], "what comes after its end is not heard"
+        assert made.driver.removed_by == [N3], "reports after shutdown should be ignored"
 
     run(play())

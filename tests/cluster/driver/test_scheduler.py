@@ -1,4 +1,4 @@
-"""StepScheduler: one for all that is noted until the loop comes to it, and one in bounded time whatever happens."""
+"""``StepScheduler`` coalesces step requests and honors the earliest deadline."""
 
 import asyncio
 

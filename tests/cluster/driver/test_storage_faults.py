@@ -1,4 +1,4 @@
-"""What goes wrong beside the disk's own failures: reads of a store that broke, stalls that last, paths made again."""
+"""Driver behavior with an unreadable store, long write stalls and restarts."""
 
 import asyncio
 import logging
@@ -29,7 +29,7 @@ from tests.support.virtual_time_node import (
 
 
 class UnreadableKv(StallingKv):
-    """Once ``broken``, reads fail too."""
+    """A store whose reads also fail once ``broken`` is set."""
 
     def get(self, family: Family, key: bytes) -> bytes | None:
         if self.broken:
@@ -66,7 +66,7 @@ def test_a_write_that_meets_a_store_that_cannot_be_read_is_not_answered() -> Non
         appended = asyncio.ensure_future(world.streams.append(append("s")))
         await settle()
         assert len(world.fatal) == 1
-        assert not appended.done(), "nobody may be told that it was not stored: it may be in the log"
+        assert not appended.done(), "the write may be in the log, so it must not be reported as failed"
         appended.cancel()
 
     simulate(main)
@@ -105,7 +105,7 @@ def test_a_watch_wakes_for_a_stream_made_again_at_its_path_during_the_read() -> 
             page = await reading
             await watch.wait(0)
             await world.streams.append(append("s", b"new"))
-            assert await watch.wait(10), "the append was made after the read"
+            assert await watch.wait(10), "an append after the read should wake the watch"
             assert isinstance(page, Page)
 
     simulate(main)
@@ -158,32 +158,32 @@ def test_draining_keeps_the_time_that_passed() -> None:
         world.driver.close()
         again = await started(kv)
         await asyncio.sleep(6)
-        assert await alive(again, "s"), "a new leader gives a tenth more"
+        assert await alive(again, "s"), "a new leader should extend the TTL by 10%"
         await asyncio.sleep(2)
         assert not await alive(again, "s")
 
     simulate(main)
 
 
-@pytest.mark.parametrize("stage", ["the entry", "what it does"])
+@pytest.mark.parametrize("stage", ["append", "apply"])
 def test_a_stall_that_ends_in_a_failure_acknowledges_and_shows_nothing(stage: str) -> None:
     async def main() -> None:
         world = await started()
         await world.streams.create(create("s"))
-        world.disk.hold = stage == "what it does"
-        if stage == "the entry":
+        world.disk.hold = stage == "apply"
+        if stage == "append":
             world.kv.stalls = 3
         appended = asyncio.ensure_future(world.streams.append(append("s")))
         closed = asyncio.ensure_future(world.streams.append(Append("s", None, b"", True, None, None)))
         with world.streams.watch("s") as watch:
             await settle()
-            if stage == "what it does":
+            if stage == "apply":
                 world.kv.stalls = 3
                 world.disk.release()
                 await settle()
             assert await content(world, "s") == b""
             world.kv.broken = True
-            assert not await watch.wait(1), "nobody is told"
+            assert not await watch.wait(1), "readers should not be notified"
         assert len(world.fatal) == 1
         assert not appended.done()
         assert not closed.done()
@@ -221,7 +221,7 @@ def test_a_read_that_fails_takes_back_no_earlier_renewal() -> None:
         for path in ("s", "other"):
             await world.streams.create(create(path, ttl_s=100 if path == "s" else None))
         await asyncio.sleep(9)
-        assert isinstance(await world.streams.read("s", From.NOW), Page), "renewed in memory until 109 s"
+        assert isinstance(await world.streams.read("s", From.NOW), Page), "this read renews the TTL until 109 s"
         await asyncio.sleep(41)
         world.disk.hold = True
         held = asyncio.ensure_future(world.streams.append(append("other")))
@@ -244,7 +244,7 @@ def test_a_read_that_fails_takes_back_no_earlier_renewal() -> None:
 
 
 def test_an_expiry_index_that_cannot_be_read_ends_the_node() -> None:
-    """An idle node would else go on for ever, and tell nobody."""
+    """Otherwise an idle node would keep running without ever reporting the failure."""
 
     async def main() -> None:
         world = await started(UnreadableKv())

@@ -1,4 +1,4 @@
-"""Syncs: one at a time, each for all that was written before."""
+"""``SyncScheduler`` runs one fsync at a time, each covering all earlier writes."""
 
 import asyncio
 from collections.abc import Callable
@@ -24,7 +24,7 @@ def test_one_at_a_time_and_it_covers_what_was_written_before() -> None:
         ended: list[int | None] = []
         syncs = scheduler(disk, lambda durable, _: ended.append(durable))
         syncs.start_if_due(defer=False)
-        assert not syncs.in_flight, "nobody waits for one"
+        assert not syncs.in_flight, "no sync was requested"
         syncs.request(1)
         syncs.request(2)
         disk.hold = True
@@ -34,12 +34,12 @@ def test_one_at_a_time_and_it_covers_what_was_written_before() -> None:
         assert (disk.waiting, syncs.in_flight) == (1, True)
         disk.release()
         await asyncio.sleep(0)
-        assert (ended, syncs.in_flight) == ([2], False), "3 may have been written after it began"
+        assert (ended, syncs.in_flight) == ([2], False), "Ready 3 may have been written after the sync started"
         syncs.start_if_due(defer=False)
         await asyncio.sleep(0)
         syncs.start(flush=False)
         await asyncio.sleep(0)
-        assert ended == [2, 3, None], "the last one made nothing durable that was not"
+        assert ended == [2, 3, None], "the last sync covered no new Ready"
 
     simulate(main)
 
@@ -70,6 +70,6 @@ def test_work_that_is_asked_for_while_one_is_under_way_is_done_behind_the_next()
         disk.release()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        assert done == ["work"], "nothing else had to be written"
+        assert done == ["work"], "the work should run without waiting for another write"
 
     simulate(main)

@@ -1,4 +1,4 @@
-"""The wall clock by which streams end: it may stand still or go back, and is doubted when it leaps ahead."""
+"""``WallClock`` follows drift and backward jumps at once, and delays forward jumps."""
 
 from durable_streams_cluster.driver.wall_clock import JUMP_MS, PATIENCE_MS, WallClock
 
@@ -38,7 +38,7 @@ def test_a_step_forward_waits_and_is_forgotten_when_it_is_taken_back() -> None:
     assert wall.believe(PATIENCE_MS + 5, START + PATIENCE_MS + 5) == START + PATIENCE_MS + 5
     assert not wall.doubted
     again = 2 * PATIENCE_MS
-    assert wall.believe(again, START + 86_400_000) == START + again, "patience begins anew"
+    assert wall.believe(again, START + 86_400_000) == START + again, "the grace period should restart"
 
 
 def test_a_step_forward_that_stays_is_believed_in_the_end() -> None:

@@ -1,4 +1,4 @@
-"""Writes as spans: which steps there are, how long each lasts, and what is not followed."""
+"""Tracing of writes: the child spans, their lifetimes, and sampling."""
 
 from typing import Any
 
@@ -50,7 +50,7 @@ def test_each_step_lasts_as_long_as_what_it_is_named_for() -> None:
         with kept.traces.below(PARENT):
             first = world.streams.append(append("s"))
             await settle()
-            second = world.streams.append(append("s"))  # It waits for the turn after the sync.
+            second = world.streams.append(append("s"))  # Waits for the step after the fsync.
             await settle()
         assert kept.names == ["propose"]
         world.disk.release()
@@ -85,7 +85,7 @@ def test_what_nobody_keeps_makes_no_spans_and_what_fails_says_so() -> None:
 
 
 def test_what_is_answered_is_let_go_while_others_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where large writes come all the time, some always wait: each span was kept until none did."""
+    """Regression test: under a constant load of large writes, some were always unsent, so no span was ever freed."""
 
     async def main() -> None:
         world, kept = await traced()

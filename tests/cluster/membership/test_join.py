@@ -397,7 +397,7 @@ def test_nodes_that_were_given_different_names_say_so_once(caplog: pytest.LogCap
         async with of(one, two):
             one.start(), two.start()
             await asyncio.sleep(120)
-            assert "n2 was given other members (n1=host:1, n2=host:2) than this node" in one.birth.waits_for
+            assert "the initial cluster of n2 (n1=host:1, n2=host:2) differs" in one.birth.waits_for
             assert not one.writes + two.writes
             assert len(texts(caplog)) == len(set(texts(caplog))) <= 4
             # Somebody corrects it.

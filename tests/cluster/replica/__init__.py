@@ -1,1 +1,1 @@
-"""Single turns of a node: what is written, and what is answered when."""
+"""Tests for the sans-I/O replica, driven one step at a time."""

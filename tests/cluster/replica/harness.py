@@ -1,4 +1,4 @@
-"""A replica on a store that remembers every write, so that a test can lose the newest ones."""
+"""A replica on a store that records every batch, so that a test can simulate losing the unsynced ones."""
 
 import itertools
 from collections.abc import Callable
@@ -25,7 +25,7 @@ _lives = itertools.count(1)
 
 
 def alone(kv: KvView, now: Now, run_id: int = 0) -> Replica:
-    """A replica that is its own group, in a new life."""
+    """Return a new run of a replica that is the only member of its group."""
     return of_group(kv, now, "n1", ("n1",), run_id=run_id)
 
 
@@ -38,7 +38,7 @@ def of_group(
     level: int = FEATURE_LEVEL,
     run_id: int = 0,
 ) -> Replica:
-    """A replica in a new life; of several, the first stands first. ``level``: that of its build."""
+    """Return a new run of a replica. n1 has the shortest election timeout. ``level`` is the build's feature level."""
     identity = ReplicaIdentity(
         node=NodeId(name),
         initial_membership=Membership.of(*voters),
@@ -46,8 +46,8 @@ def of_group(
         instance_id=directory,
         max_feature_level=level,
     )
-    settings = Settings(cache_bytes=min(Settings().cache_bytes, log_compaction.KEPT_LOG_BYTES))
-    return Replica(identity, kv, now, random=lambda below: (int(name[1:]) - 1) * 3 % below, settings=settings)
+    settings = Settings(cache_bytes=min(Settings().cache_bytes, log_compaction.RETAINED_LOG_BYTES))
+    return Replica(identity, kv, now, random=lambda bound: (int(name[1:]) - 1) * 3 % bound, settings=settings)
 
 
 class Policy:
@@ -67,7 +67,7 @@ def step(replica: Replica, now: Now, policy: Policy | None = None, *, syncing: b
 
 
 class Node:
-    """Carries effects out as ``replica`` asks, one step at a time."""
+    """A replica with a minimal driver, which executes effects one step at a time."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class Node:
         self.answers: dict[object, Outcome] = {}
         self.changes: dict[object, Result] = {}
         self.unsynced: list[tuple[int, int]] = []
-        """Tickets whose sync has not ended, with how many writes it covers."""
+        """The fsyncs in flight, each as its Ready sequence number and the number of batches that it covers."""
         self.replica = of_group(self.kv, self.now, name, voters, directory, level)
 
     @property
@@ -103,7 +103,7 @@ class Node:
         self.replica.propose(command, token, self.steady_ms)
 
     def turn(self) -> Effects:
-        """Decide, and carry out everything but the sync."""
+        """Run one step and execute all of its effects except the fsync."""
         effects = step(self.replica, self.now, self.policy)
         self.carry_out(effects)
         return effects
@@ -113,21 +113,21 @@ class Node:
             self._write(effects.batch)
         self.replica.written()
         for token, outcome in effects.completions:
-            assert token not in self.answers, "answered twice"
+            assert token not in self.answers, "write completed twice"
             self.answers[token] = outcome
         for each in effects.changes:
-            assert each.token not in self.changes, "answered twice"
+            assert each.token not in self.changes, "configuration change completed twice"
             self.changes[each.token] = each.result
         if effects.must_sync:
             self.unsynced.append((effects.ticket, len(self.batches)))
 
     def sync(self) -> None:
-        """The oldest sync under way ends."""
+        """Complete the oldest fsync in flight."""
         ticket, self.synced = self.unsynced.pop(0)
         self.replica.durable(ticket)
 
     def settle(self) -> None:
-        """Turns and syncs until nothing is left to do; time passes only for writes that wait for others."""
+        """Run steps and fsyncs until idle. Time advances only while writes are held for group commit."""
         while True:
             effects = self.turn()
             if self.unsynced:
@@ -150,7 +150,7 @@ class Node:
         return self.answers[token]
 
     def content(self, path: str) -> bytes | None:
-        """What a reader finds at a path."""
+        """Return the stream content that a reader would see, or None if there is no stream."""
         view = self.replica.store.committed
         ref = view.find(path)
         meta = view.meta(ref) if ref is not None else None
@@ -159,7 +159,7 @@ class Node:
         return b"".join(record.body for record in read.records(view, ref, meta, 0))
 
     def entries(self) -> list[tuple[int, list[Command], int]]:
-        """The stored log: index, commands, bytes of data."""
+        """Return the index, commands and data size of each stored log entry."""
         found = []
         for key, value in self.kv.scan(Family.LOG, keys.entry(0), keys.entry(keys.MAX_U64)):
             index = keys.entry_index(key)

@@ -1,4 +1,4 @@
-"""A follower that lacks what the log of the others has no more."""
+"""Helpers for tests in which a follower needs entries that the other members have compacted."""
 
 import pytest
 
@@ -13,16 +13,16 @@ from tests.cluster.replica.three_replicas import Trio
 
 BODY = bytes(1_000)
 NOT_HEARD_TICKS = 60
-"""Then nothing is held any more for who is cut off."""
+"""After this many ticks, the leader no longer retains its log for a partitioned follower."""
 
 
 @pytest.fixture(autouse=True)
 def short_logs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_compaction, "KEPT_LOG_BYTES", 20_000)
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 20_000)
 
 
 def lagging(appends: int = 100) -> Trio:
-    """``n3`` has a stream ``old`` that is gone elsewhere, and lacks what the others' logs have no more."""
+    """Return a cluster in which ``n3`` is partitioned, needs a snapshot, and still has the deleted stream ``old``."""
     trio = Trio().boot()
     for path in ("old", "kept"):
         assert isinstance(trio.done(create(path, ttl_s=3600)), Created)
@@ -40,12 +40,12 @@ def lagging(appends: int = 100) -> Trio:
 
 
 def everything(node: Node) -> dict[bytes, bytes]:
-    """What the node shows, by key, as if it had never installed anything; and nothing else is stored."""
+    """Return the node's data with install epochs normalized, and assert that no other epoch has keys left."""
     installs = node.kv.get(Family.DATA, keys.INSTALLS)
     epoch = codecs.decode_installs(installs).current if installs is not None else 0
     found = {}
     for key, value in node.kv.scan(Family.DATA, b"", b"\xff"):
-        assert keys.epoch_of(key) in (None, epoch), f"left of another epoch: {key!r}"
+        assert keys.epoch_of(key) in (None, epoch), f"key from an obsolete epoch: {key!r}"
         if key[:1] != b"I":
             found[keys.with_epoch(key, 0)] = value
     return found
@@ -58,7 +58,7 @@ def agree(trio: Trio) -> None:
 
 
 def pieces(trio: Trio) -> list[tuple[int, int]]:
-    """Attempt and number of each piece, as they leave from now on."""
+    """Return a list that records the attempt and number of every chunk sent from now on."""
     seen: list[tuple[int, int]] = []
     passes = trio.passes
 
@@ -72,7 +72,7 @@ def pieces(trio: Trio) -> list[tuple[int, int]]:
 
 
 def far_behind(trio: Trio, reached: int) -> None:
-    """``n3`` gets the snapshot up to a piece, and then nothing."""
+    """Deliver the snapshot to ``n3`` up to chunk ``last_chunk``, and drop the later chunks."""
     trio.passes = lambda sender, to, message: not (isinstance(message, SnapshotChunk) and message.number > reached)
     trio.cut.clear()
     trio.tick(5)

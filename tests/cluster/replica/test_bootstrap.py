@@ -1,4 +1,4 @@
-"""A cluster begins once, whatever order its first members are heard in, and whichever is wiped meanwhile."""
+"""Bootstrap forms exactly one cluster, regardless of message order and of wiped data directories."""
 
 from collections.abc import Iterator
 from random import Random
@@ -23,7 +23,7 @@ INITIAL = {N1: "host:1", N2: "host:2", N3: "host:3"}
 
 
 class Node:
-    """A directory and, while it has not begun, its bootstrap."""
+    """A data directory and its bootstrap state machine."""
 
     def __init__(self, name: NodeId, incarnation: int, initial: dict[NodeId, str] | None = None) -> None:
         self.own = Member(name, incarnation, INITIAL[name])
@@ -65,7 +65,7 @@ def trio() -> dict[NodeId, Node]:
 
 
 def meet(one: Node, other: Node) -> None:
-    """``one`` asks ``other``, which learns from the question, too."""
+    """Exchange reports between two nodes, and let both act on them."""
     other.bootstrap.hear(one.said)
     one.bootstrap.hear(other.said)
     one.go_on()
@@ -75,9 +75,9 @@ def meet(one: Node, other: Node) -> None:
 def test_three_empty_nodes_begin_one_cluster() -> None:
     nodes = trio()
     meet(nodes[N1], nodes[N2])
-    assert isinstance(nodes[N1].bootstrap.step(), Wait), "n3 may have voted before, in a cluster that is running"
+    assert isinstance(nodes[N1].bootstrap.step(), Wait), "n3 may already be a voter in a running cluster"
     meet(nodes[N1], nodes[N3])
-    assert not nodes[N1].begun, "n2 may yet be wiped and begin another one"
+    assert not nodes[N1].begun, "n2 could still be wiped and bootstrap a second cluster"
     for _ in range(2):
         meet(nodes[N2], nodes[N3])
         meet(nodes[N1], nodes[N2])
@@ -123,7 +123,7 @@ def test_members_that_were_given_different_names_say_so() -> None:
     one.bootstrap.hear(other.said)
     step = one.bootstrap.step()
     assert isinstance(step, Disagree)
-    assert "n2 was given other members (n1=host:1, n2=host:2)" in step.text
+    assert "the initial cluster of n2 (n1=host:1, n2=host:2) differs" in step.text
 
 
 def test_a_copied_directory_is_found() -> None:
@@ -141,7 +141,7 @@ def test_strangers_are_not_heard() -> None:
 
 
 def histories(random: Random) -> Iterator[dict[NodeId, Node]]:
-    """The nodes after each step of a random history: they meet, restart, and lose what they had."""
+    """Yield the nodes after each step of a random history of report exchanges, restarts and wipes."""
     nodes, life, wipes = trio(), 100, random.choice((0, 1, 2, 6))
     for _ in range(120):
         name, other = random.sample(list(nodes), 2)
@@ -152,7 +152,7 @@ def histories(random: Random) -> Iterator[dict[NodeId, Node]]:
                 nodes[name].bootstrap.hear(nodes[other].said)
                 nodes[name].go_on()
             case "late":
-                # What was said a while ago arrives now.
+                # Deliver a stale report.
                 said = nodes[other].said
                 meet(nodes[other], nodes[next(each for each in nodes if each not in (name, other))])
                 nodes[name].bootstrap.hear(said)
@@ -168,7 +168,7 @@ def histories(random: Random) -> Iterator[dict[NodeId, Node]]:
 
 @pytest.mark.parametrize("block", range(10))
 def test_no_second_cluster_begins_while_a_majority_of_the_first_has_its_disks(block: int) -> None:
-    """Once a majority has begun, something may be acknowledged, which a second cluster would not know of."""
+    """Once a majority has bootstrapped, it may acknowledge writes that a second cluster would not have."""
     begins = 0
     for seed in range(block * 200, block * 200 + 200):
         could_acknowledge: list[tuple[Member, ...]] = []
@@ -181,19 +181,19 @@ def test_no_second_cluster_begins_while_a_majority_of_the_first_has_its_disks(bl
                     continue
                 for other in could_acknowledge:
                     kept = sum(each.incarnation in alive for each in other)
-                    assert kept < 2, f"a second cluster, and the first has {kept} disks of 3: seed {seed}"
+                    assert kept < 2, f"second cluster formed while the first has {kept} of 3 disks (seed {seed})"
                 could_acknowledge.append(record)
         begins += len(could_acknowledge)
         for _ in range(4):
             for one, other in ((N1, N2), (N1, N3), (N2, N3)):
                 meet(nodes[one], nodes[other])
-        # In peace all are in, or ask one that has begun to take them.
+        # Without further faults, every node has bootstrapped or is joining the cluster.
         assert all(node.begun or node.joins for node in nodes.values()), f"seed {seed}"
     assert begins
 
 
 def test_two_processes_of_one_name_begin_no_two_clusters() -> None:
-    """n1 heard n3 before that put the other n2 on record, and began with what n3 had no more."""
+    """Regression test: n1 bootstrapped on a report that n3 sent before it persisted the other n2."""
     one, three = Node(N1, 1), Node(N3, 3)
     two, twin = Node(N2, 2), Node(N2, 22)
     for same in (two, twin):
@@ -214,7 +214,7 @@ def test_two_processes_of_one_name_begin_no_two_clusters() -> None:
 
 
 def test_nobody_begins_while_another_one_has_another_record() -> None:
-    """Two processes run as n2, and n1 and n3 each know one. If they began, each pair would be a majority."""
+    """Two processes run as n2, and n1 and n3 each know a different one. Each pair would be a majority."""
     one, three = Node(N1, 1), Node(N3, 3)
     two, twin = Node(N2, 2), Node(N2, 22)
     hears = {one: (two, three), two: (one, three), three: (one, twin), twin: (one, three)}

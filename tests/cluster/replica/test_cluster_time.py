@@ -1,4 +1,4 @@
-"""Cluster time is the leader's: no other node's clock runs away with it."""
+"""Cluster time follows the leader's clock, regardless of drift on a follower."""
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import Membership
@@ -31,14 +31,14 @@ class Follower:
 
 
 def test_a_follower_whose_clock_is_fast_does_not_get_ahead() -> None:
-    """After a day, 100 ppm are nine seconds: elected then, it would have ended every window so much too early."""
+    """A drift of 100 ppm is nine seconds per day. As the leader, this node would expire every TTL that much early."""
     follower = Follower()
     for cluster_ms in range(0, DAY_MS, DAY_MS // 100):
         follower.hears(cluster_ms, cluster_ms + cluster_ms // 10_000)
     last = DAY_MS // 100 * 99
     steady_ms = last + last // 10_000
     assert follower.time(steady_ms) == last
-    assert follower.time(steady_ms + 2_000) == last + 2_000, "and from what it heard it counts on"
+    assert follower.time(steady_ms + 2_000) == last + 2_000, "time should advance from the last heartbeat"
 
 
 def test_what_is_heard_late_does_not_turn_time_back() -> None:

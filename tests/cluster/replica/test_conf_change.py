@@ -1,4 +1,4 @@
-"""Members come and go at three replicas and more: who may, when, and what whoever asked is told."""
+"""Configuration changes: joining, learner promotion, removal and replacement of members."""
 
 import pytest
 
@@ -8,11 +8,11 @@ from durable_streams_cluster.raft.messages import AppendReply
 from durable_streams_cluster.replica import log_compaction
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.conf_change import (
-    GONE_TICKS,
+    CATCH_UP_TICKS,
     HEARD_TICKS,
     LAG_TICKS,
     PATIENCE_TICKS,
-    STEADY_TICKS,
+    REPLACE_TIMEOUT_TICKS,
     Join,
     MembershipApplied,
 )
@@ -37,7 +37,7 @@ def test_a_node_that_joins_is_sent_everything_and_counts_once_it_has_caught_up()
     assert isinstance(made, Membership)
     assert (made.voters, made.learners) == ((N1, N2, N3), (N4,))
     assert trio.nodes["n4"].content("a") == b"one"
-    trio.tick(STEADY_TICKS - 10)
+    trio.tick(CATCH_UP_TICKS - 10)
     assert trio.leader.replica.core.membership.learners == (N4,)
     trio.tick(LAG_TICKS + 20)
     for node in trio.nodes.values():
@@ -60,26 +60,26 @@ def test_who_falls_behind_does_not_rise() -> None:
     trio.change(Join(Member(N4, 4, rises=True)))
     assert trio.change(Promote(N4)) is Objection.BEHIND
     trio.cut = {"n4"}
-    for _ in range(STEADY_TICKS + LAG_TICKS):
+    for _ in range(CATCH_UP_TICKS + LAG_TICKS):
         trio.done(append("a", b"x"))
         trio.tick()
     assert trio.leader.replica.core.membership.learners == (N4,)
     trio.cut = set()
-    trio.tick(STEADY_TICKS + LAG_TICKS)
+    trio.tick(CATCH_UP_TICKS + LAG_TICKS)
     assert trio.leader.replica.core.membership.learners == ()
 
 
 def test_pauses_of_a_learner_neither_help_nor_harm_it() -> None:
-    """As when it or the leader writes memtables out: under load that comes again and again."""
+    """Such pauses recur under load, whenever the learner or the leader flushes its memtables."""
     trio = Trio().boot()
     trio.join("n4")
     trio.change(Join(Member(N4, 4, rises=True)))
     for _ in range(3):
         trio.tick(2 * HEARD_TICKS)
         trio.cut = {"n4"}
-        trio.tick(2 * HEARD_TICKS)  # It counts as heard for the first half.
+        trio.tick(2 * HEARD_TICKS)  # The learner still counts as responsive for the first half.
         trio.cut = set()
-    assert STEADY_TICKS > 3 * 3 * HEARD_TICKS
+    assert CATCH_UP_TICKS > 3 * 3 * HEARD_TICKS
     assert trio.leader.replica.core.membership.learners == (N4,)
     trio.tick(3 * HEARD_TICKS)
     assert trio.leader.replica.core.membership.learners == ()
@@ -89,7 +89,7 @@ def test_one_that_went_since_it_caught_up_is_not_promoted() -> None:
     trio = Trio().boot()
     trio.join("n4")
     trio.change(AddLearner(Member(N4, 4)))
-    trio.tick(STEADY_TICKS + LAG_TICKS)
+    trio.tick(CATCH_UP_TICKS + LAG_TICKS)
     trio.cut = {"n4"}
     trio.tick(HEARD_TICKS + 2)
     assert trio.change(Promote(N4)) is Objection.BEHIND
@@ -102,7 +102,7 @@ def test_one_whose_connection_broke_is_not_counted_on_until_it_answers() -> None
     trio = Trio().boot()
     trio.join("n4")
     trio.change(AddLearner(Member(N4, 4)))
-    trio.tick(STEADY_TICKS + LAG_TICKS)
+    trio.tick(CATCH_UP_TICKS + LAG_TICKS)
     trio.leader.replica.lost(N4)
     assert trio.change(Promote(N4)) is Objection.BEHIND
     trio.cut = {"n3"}
@@ -116,18 +116,18 @@ def test_one_whose_connection_broke_is_not_counted_on_until_it_answers() -> None
 
 
 def risen_without_a_voter() -> Trio:
-    """``n4`` could be promoted, but for ``n3``, which is not heard from."""
+    """Return a cluster in which learner ``n4`` has caught up, but voter ``n3`` is unresponsive."""
     trio = Trio().boot()
     trio.join("n4")
     trio.cut = {"n3"}
     trio.tick(2 * HEARD_TICKS)
     trio.change(Join(Member(N4, 4, rises=True)))
-    trio.tick(STEADY_TICKS + LAG_TICKS)
+    trio.tick(CATCH_UP_TICKS + LAG_TICKS)
     return trio
 
 
 def test_who_is_promoted_is_not_counted_on() -> None:
-    """n3 is gone; should n4 go, too, before anybody notices, three of four would be needed, and there are two."""
+    """n3 is down. If n4 also failed unnoticed, the quorum would need three of four voters, and only two are up."""
     trio = risen_without_a_voter()
     assert trio.leader.replica.core.membership.learners == (N4,)
     assert isinstance(trio.change(Remove(N3)), Membership)
@@ -136,7 +136,7 @@ def test_who_is_promoted_is_not_counted_on() -> None:
 
 
 def test_no_turn_is_left_out_that_promotes_somebody() -> None:
-    """A simulated leader did: n4 waited for the next tick, though n3 had answered."""
+    """Regression test from the simulator: n4's promotion waited for the next tick although n3 had responded."""
     trio = risen_without_a_voter()
     leader, now = trio.leader.replica, trio.leader.now
     assert leader.idle_ms(now, syncing=False) is not None
@@ -149,7 +149,7 @@ def test_a_learner_that_does_not_rise_is_promoted_when_somebody_says_so() -> Non
     trio = Trio().boot()
     trio.join("n4")
     trio.change(AddLearner(Member(N4, 4)))
-    trio.tick(STEADY_TICKS + LAG_TICKS)
+    trio.tick(CATCH_UP_TICKS + LAG_TICKS)
     assert trio.leader.replica.core.membership.learners == (N4,)
     made = trio.change(Promote(N4))
     assert isinstance(made, Membership)
@@ -162,30 +162,30 @@ def test_one_that_comes_back_with_another_disk_takes_the_place_of_itself() -> No
     trio.join("n3")
     trio.nodes["n3"] = type(trio.nodes["n3"])(name="n3", voters=())
     trio.change(Join(Member(N3, 30, rises=True)))
-    trio.tick(STEADY_TICKS + LAG_TICKS)
+    trio.tick(CATCH_UP_TICKS + LAG_TICKS)
     assert trio.leader.replica.core.membership.voters == (N1, N2, N3)
-    # Now with an incarnation that is known.
+    # Repeat now that the member's instance ID is known.
     trio.cut = {"n3"}
     refused = trio.change(Join(Member(N3, 31, rises=True)))
-    assert refused is Objection.NAME, "it was heard a moment ago"
+    assert refused is Objection.NAME, "the existing member responded recently"
     trio.tick(120)
     trio.nodes["n3"] = type(trio.nodes["n3"])(name="n3", voters=())
     trio.cut = set()
     made = trio.change(Join(Member(N3, 31, rises=True)))
     assert isinstance(made, Membership)
     assert (made.voters, made.learners, made.removed) == ((N1, N2), (N3,), (30,))
-    trio.tick(STEADY_TICKS + LAG_TICKS)
+    trio.tick(CATCH_UP_TICKS + LAG_TICKS)
     assert trio.leader.replica.core.membership.voters == (N1, N2, N3)
 
 
 def test_a_stranger_gets_no_members_name_while_that_is_only_started_anew() -> None:
-    """Somebody's empty node with a wrong address asked for it again and again: a restart was enough to lose it."""
+    """Regression test: a misconfigured empty node kept asking to join, and replaced the member during a restart."""
     trio = Trio().boot()
     trio.cut = {"n3"}
     trio.tick(200)
     stranger = Join(Member(N3, 66, "elsewhere:1", rises=True))
     assert trio.change(stranger) is Objection.NAME
-    trio.tick(GONE_TICKS)
+    trio.tick(REPLACE_TIMEOUT_TICKS)
     made = trio.change(stranger)
     assert isinstance(made, Membership)
     assert made.member(N3) == Member(N3, 66, "elsewhere:1", voter=False, rises=True)
@@ -285,7 +285,7 @@ def test_a_membership_survives_restarts() -> None:
 
 
 def test_a_membership_comes_with_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_compaction, "KEPT_LOG_BYTES", 2_000)
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 2_000)
     trio = Trio().boot()
     trio.done(create("a"))
     trio.cut = {"n3"}
@@ -298,29 +298,29 @@ def test_a_membership_comes_with_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> 
     trio.tick(20)
     assert "n3" in trio.saw(SnapshotInstalled)
     assert trio.nodes["n3"].replica.core.membership == made
-    assert ("n3", MembershipApplied(made)) in trio.happened, "it is committed, whichever way it came"
+    assert ("n3", MembershipApplied(made)) in trio.happened, "a snapshot should also report its membership"
     trio.restart("n3")
     assert trio.nodes["n3"].replica.core.membership == made
 
 
 def test_who_joins_after_the_log_was_compacted_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_compaction, "KEPT_LOG_BYTES", 2_000)
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 2_000)
     trio = Trio().boot()
     trio.done(create("a"))
     for number in range(50):
         trio.done(append("a", b"%d" % number * 40))
     trio.join("n4")
     trio.change(Join(Member(N4, 4, rises=True)))
-    trio.tick(STEADY_TICKS + LAG_TICKS + 20)
+    trio.tick(CATCH_UP_TICKS + LAG_TICKS + 20)
     assert "n4" in trio.saw(SnapshotInstalled)
-    assert "n4" in trio.saw(LevelApplied), "its data directory is no older than that of others"
+    assert "n4" in trio.saw(LevelApplied), "a snapshot should also report its feature level"
     assert trio.nodes["n4"].replica.core.membership.voters == (N1, N2, N3, N4)
     assert trio.nodes["n4"].content("a") == trio.nodes["n1"].content("a")
 
 
 def test_who_is_removed_is_sent_no_snapshot_any_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where nobody else was left no time passed, and the store kept all that was deleted since for it."""
-    monkeypatch.setattr(log_compaction, "KEPT_LOG_BYTES", 2_000)
+    """Regression test: a sole member gets no ticks, so the transfer never timed out and pinned deleted data."""
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 2_000)
     trio = Trio().boot()
     trio.done(create("a"))
     for number in range(50):
@@ -335,11 +335,13 @@ def test_who_is_removed_is_sent_no_snapshot_any_more(monkeypatch: pytest.MonkeyP
     assert sender.hold is None
 
 
-@pytest.mark.parametrize(("directory", "itself"), [(7, True), (8, False)])
-def test_another_directory_under_the_name_of_the_only_member_is_not_by_itself(directory: int, *, itself: bool) -> None:
-    """It comes to that membership on its way through the log: others are, and it needs its ticks to hear them."""
+@pytest.mark.parametrize(("instance_id", "is_sole"), [(7, True), (8, False)])
+def test_another_directory_under_the_name_of_the_only_member_is_not_by_itself(
+    instance_id: int, *, is_sole: bool
+) -> None:
+    """A replacement node passes this old membership while it replays the log, and still needs ticks then."""
     identity = ReplicaIdentity(
-        node=N1, initial_membership=Membership((Member(N1, 7),)), run_id=1, instance_id=directory
+        node=N1, initial_membership=Membership((Member(N1, 7),)), run_id=1, instance_id=instance_id
     )
-    group = Replica(identity, MemoryKv(), Now(0, 0), random=lambda _: 0)
-    assert (group.is_sole_member, group.is_sole_voter) == (itself, itself)
+    replica = Replica(identity, MemoryKv(), Now(0, 0), random=lambda _: 0)
+    assert (replica.is_sole_member, replica.is_sole_voter) == (is_sole, is_sole)

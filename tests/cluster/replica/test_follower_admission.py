@@ -1,4 +1,4 @@
-"""A replica whose disk is full: it takes nothing, shows what it has, and goes on when there is room."""
+"""A follower with a full disk rejects entries, serves the data that it has, and catches up when space is freed."""
 
 from functools import partial
 
@@ -11,7 +11,7 @@ from durable_streams_cluster.replica import log_compaction
 from durable_streams_cluster.replica.follower_admission import FollowerAdmission
 from durable_streams_cluster.replica.messages import PeerMessage, SnapshotChunk
 from durable_streams_cluster.replica.read_barrier import Barrier
-from durable_streams_cluster.replica.snapshots import GIVE_UP_TICKS, SnapshotInstalled, SnapshotSent
+from durable_streams_cluster.replica.snapshots import SEND_TIMEOUT_TICKS, SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.outcomes import Deleted
 from tests.cluster.replica.harness import Policy, append, create
@@ -33,14 +33,14 @@ class Follower:
 
     def __init__(self, free: int) -> None:
         self.admission, self.policy = FollowerAdmission(), Policy()
-        self.policy.disk_pressure = lambda coming: Room.NONE if coming > free else Room.LOW
+        self.policy.disk_pressure = lambda incoming: Room.NONE if incoming > free else Room.LOW
         self.policy.has_emergency_space = lambda _: False
         self.begin = partial(self.admission.begin_step, policy=self.policy)
         self.takes = partial(self.admission.admit_chunk, policy=self.policy)
 
 
 class Core:
-    """Notes with what room it was given each message."""
+    """A fake Raft core that records the disk pressure in effect for each message."""
 
     def __init__(self) -> None:
         self.term = T1
@@ -66,29 +66,29 @@ def test_all_that_comes_in_one_turn_counts() -> None:
     assert made.begin(T1) is Room.LOW
     assert give(made, 60) is Room.LOW
     assert give(made, 60) is Room.NONE
-    assert made.begin(T1) is Room.LOW, "what came is written, and in what is free now"
+    assert made.begin(T1) is Room.LOW, "a new step should reset the accepted bytes"
     assert made.takes(chunk(60))
     assert not made.takes(chunk(60))
-    assert made.takes(chunk(40)), "what was not taken takes no room"
+    assert made.takes(chunk(40)), "a rejected chunk should not be counted"
 
 
 def test_what_was_refused_is_not_asked_for_before_it_finds_room() -> None:
     made = Follower(100)
     assert give(made, 200) is Room.NONE
-    assert made.begin(T1) is Room.NONE, "or it would come again at once, and in vain"
-    assert made.begin(T2) is Room.LOW, "another leader may not have it"
-    made.policy.disk_pressure = lambda coming: Room.NONE if coming > 300 else Room.LOW
+    assert made.begin(T1) is Room.NONE, "otherwise the leader would resend the entry in vain"
+    assert made.begin(T2) is Room.LOW, "a new leader may not have the entry"
+    made.policy.disk_pressure = lambda incoming: Room.NONE if incoming > 300 else Room.LOW
     assert made.begin(T1) is Room.LOW
     assert give(made, 200) is Room.LOW
-    made.policy.disk_pressure = lambda coming: Room.NONE if coming > 100 else Room.LOW
-    assert made.begin(T1) is Room.LOW, "it was taken"
+    made.policy.disk_pressure = lambda incoming: Room.NONE if incoming > 100 else Room.LOW
+    assert made.begin(T1) is Room.LOW, "the entry was accepted, so its size no longer counts"
 
 
 def test_the_largest_that_was_refused_is_remembered() -> None:
     made = Follower(100)
     assert give(made, 200) is Room.NONE
-    assert give(made, 10) is Room.NONE, "it lacks the one before"
-    made.policy.disk_pressure = lambda coming: Room.NONE if coming > 150 else Room.LOW
+    assert give(made, 10) is Room.NONE, "the preceding entry is missing"
+    made.policy.disk_pressure = lambda incoming: Room.NONE if incoming > 150 else Room.LOW
     assert made.begin(T1) is Room.NONE
 
 
@@ -96,16 +96,16 @@ def test_a_former_leader_says_nothing_of_what_comes() -> None:
     made, core = Follower(100), Core()
     core.term = T2
     assert give(made, 200, T2) is Room.NONE
-    assert give(made, 10, T1, core) is Room.PLENTY, "as before"
+    assert give(made, 10, T1, core) is Room.PLENTY, "the pressure should be unchanged"
     assert made.begin(T2) is Room.NONE
 
 
 def test_a_full_disk_takes_a_little_that_is_sent_nevertheless_and_says_that_it_is_full() -> None:
     made, core = Follower(-1), Core()
-    made.policy.has_emergency_space = lambda coming: coming <= SCANT_BYTES + 100
+    made.policy.has_emergency_space = lambda incoming: incoming <= SCANT_BYTES + 100
     assert give(made, SCANT_BYTES, core=core) is Room.LOW
     assert core.room is Room.NONE
-    assert give(made, 101) is Room.NONE, "with what came before"
+    assert give(made, 101) is Room.NONE, "earlier bytes of the same step should count"
     made.begin(T1)
     assert give(made, SCANT_BYTES + 1) is Room.NONE
 
@@ -133,7 +133,7 @@ def test_a_follower_without_room_shows_what_it_has_and_nothing_older_than_was_ac
     assert node.content("s") == b"had "
     trio.done(append("s", b"new "))
     node.replica.read(Barrier("later", node.steady_ms))
-    assert "later" not in shows(trio, name), "what it has is older than what was acknowledged"
+    assert "later" not in shows(trio, name), "the follower lacks an acknowledged write"
     full(trio, name, Room.LOW)
     assert "later" in shows(trio, name)
     assert node.content("s") == b"had new "
@@ -154,7 +154,7 @@ def test_a_follower_without_room_does_not_vouch_for_the_clock_of_its_leader() ->
 
 
 def shows(trio: Trio, name: str) -> list[object]:
-    """Reads that may look at this node, after a while."""
+    """Run 20 ticks, and return the tokens of the reads that passed the barrier on this node."""
     node, found = trio.nodes[name], list[object]()
     written = node.replica.written
 
@@ -180,12 +180,12 @@ def test_it_neither_loses_its_leader_nor_stands() -> None:
 
 
 def test_a_snapshot_that_finds_no_room_is_sent_again_when_there_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_compaction, "KEPT_LOG_BYTES", 20_000)
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 20_000)
     trio = Trio().boot()
     name = follower_of(trio)
     trio.done(create("s"))
     trio.cut = {name}
-    trio.tick(60)  # Nothing is held for it any more.
+    trio.tick(60)  # The leader stops retaining its log for the follower.
     for _ in range(100):
         trio.done(append("s", bytes(1000)))
     trio.cut = set()
@@ -199,12 +199,12 @@ def test_a_snapshot_that_finds_no_room_is_sent_again_when_there_is(monkeypatch: 
 
     trio.passes = watch
     trio.tick(60)
-    assert chunks, "it began"
+    assert chunks, "the transfer should have started"
     assert not trio.saw(SnapshotInstalled)
-    trio.tick(GIVE_UP_TICKS)
+    trio.tick(SEND_TIMEOUT_TICKS)
     begun = len(chunks)
-    trio.tick(GIVE_UP_TICKS)
-    assert len(chunks) == begun, "given up, and not begun again in vain"
+    trio.tick(SEND_TIMEOUT_TICKS)
+    assert len(chunks) == begun, "the transfer should not restart while the disk is full"
     trio.passes = lambda *_: True
     full(trio, name, Room.PLENTY)
     trio.tick(60)
@@ -228,7 +228,7 @@ def test_who_has_room_is_handed_over_to_first() -> None:
     full(trio, other, Room.LOW)
     trio.tick(5)
     assert choose_transferee(group.core, Room.PLENTY) is None
-    assert choose_transferee(group.core) in (one, other), "who ends hands over nevertheless"
+    assert choose_transferee(group.core) in (one, other), "a leader that shuts down still needs a transferee"
 
 
 def test_who_is_behind_is_not_handed_over_to_before_one_that_has_all_and_enough_room() -> None:
@@ -241,7 +241,7 @@ def test_who_is_behind_is_not_handed_over_to_before_one_that_has_all_and_enough_
     trio.done(create("s"))
     trio.tick(5)
     assert choose_transferee(group.core) == NodeId(one)
-    assert choose_transferee(group.core, Room.PLENTY) == NodeId(other), "it makes way for room"
+    assert choose_transferee(group.core, Room.PLENTY) == NodeId(other), "a low-disk transfer needs a healthy disk"
     full(trio, one, Room.LOW)
     trio.tick(5)
     assert choose_transferee(group.core) == NodeId(other)

@@ -1,4 +1,4 @@
-"""What a leader dropped without a word is given to it again, however much else it answers meanwhile."""
+"""Forwarding of writes and reads to the leader: retransmission, ordering and rejection."""
 
 from functools import partial
 
@@ -27,7 +27,7 @@ TERM = Term(1)
 
 
 class Follower:
-    """A replica that follows a leader played by the test."""
+    """A follower replica whose leader is simulated by the test."""
 
     def __init__(self, life: int = 9) -> None:
         self.kv = MemoryKv()
@@ -49,13 +49,13 @@ class Follower:
         return effects
 
     def tick(self) -> Effects:
-        """The leader is there, and time passes."""
+        """Advance one tick and deliver a heartbeat from the leader."""
         self.replica.tick()
         self.replica.deliver(LEADER, [Heartbeat(TERM, self.last.index, 0, 0, self.leader_has)])
         return self.turn()
 
     def commit(self, proposal: Proposal, turns: int = 2) -> Effects:
-        """The leader puts one into the log; in the second of two turns it is durable, and applied."""
+        """Replicate and commit a proposal. The follower applies it in the second step, once it is durable."""
         index = Index(self.last.index + 1)
         bare = Entry(TERM, index, EntryKind.COMMANDS, 1, 0, 0, encode_proposals([proposal]))
         entry = Entry(TERM, index, EntryKind.COMMANDS, 1, 0, 0, bare.data, entry_crc(bare))
@@ -85,11 +85,11 @@ def test_a_write_is_given_again_though_others_are_answered() -> None:
         again += forwarded(follower.tick())
         if dropped in again:
             return
-    raise AssertionError("it waits until it is given up")
+    raise AssertionError("the dropped write was never retransmitted")
 
 
 def test_what_is_only_late_is_not_given_again() -> None:
-    """Where disks are slow the log is long, and all that waits would be in it again and again: ever less is in time."""
+    """With slow disks, retransmitting writes that are already in the log would add load and delay later writes."""
     follower = Follower()
     follower.replica.propose(Delete("s"), "mine", 0)
     (mine,) = forwarded(follower.turn())
@@ -99,7 +99,7 @@ def test_what_is_only_late_is_not_given_again() -> None:
     for number in range(3):
         assert not forwarded(follower.turn())
         follower.commit(Proposal(Origin(77, number + 1), Delete("other")))
-    assert forwarded(follower.tick()) == [mine], "it is not where it would be"
+    assert forwarded(follower.tick()) == [mine], "the write is missing from the applied log, so it was lost"
 
 
 def test_a_large_write_is_not_given_again_while_it_is_under_way() -> None:
@@ -108,12 +108,15 @@ def test_a_large_write_is_not_given_again_while_it_is_under_way() -> None:
     assert forwarded(follower.turn())
     for _ in range(RETRANSMIT_TICKS + 16 * MIB // BYTES_PER_TICK):
         assert not forwarded(follower.tick())
-    assert any(forwarded(follower.tick()) for _ in range(3)), "a peer may have dropped it"
+    assert any(forwarded(follower.tick()) for _ in range(3)), "the write should be retransmitted eventually"
 
 
 def test_nothing_small_overtakes_what_found_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After an election all that waits is given to the next leader in one letter. It took the small batches out of the
-    middle of it, and refused the large ones in front of them: given again, they came behind."""
+    """Regression test: the leader accepted the small writes of a batch and rejected the large ones before them.
+
+    After an election, all open writes go to the new leader in one batch. The rejected writes were resent and stored out
+    of order.
+    """
     monkeypatch.setattr(proposer, "MAX_INFLIGHT_BYTES", 6_000)
     trio = Trio().boot()
     term = trio.leader.replica.core.term
@@ -129,14 +132,14 @@ def test_nothing_small_overtakes_what_found_no_room(monkeypatch: pytest.MonkeyPa
 
 
 def carried(trio: Trio, sender: str, effects: Effects) -> None:
-    """What it forwards arrives, and nothing else."""
+    """Deliver only the forwarded batches of ``effects``."""
     for each in effects.outbox:
         if isinstance(each.message, Forward):
             trio.nodes[each.to].replica.deliver(NodeId(sender), [each.message])
 
 
 def test_writes_keep_their_order_while_a_leader_tries_to_hand_over() -> None:
-    """It refused one, gave the hand-over up, and took the next: the first came behind it."""
+    """Regression test: the leader rejected one write, aborted the transfer, and accepted the next write first."""
     trio = Trio().boot()
     trio.done(create("s"))
     leader = trio.leader
@@ -160,7 +163,7 @@ def test_writes_keep_their_order_while_a_leader_tries_to_hand_over() -> None:
 
 
 def test_nothing_is_taken_behind_a_letter_that_was_dropped() -> None:
-    """The leader's store took no write, and so much waited there. What was dropped came three seconds later."""
+    """Regression test: a stalled leader dropped a batch, which was resent three seconds later, after its successor."""
     trio = Trio().boot()
     trio.done(create("s"))
     here = next(name for name, node in trio.nodes.items() if node is not trio.leader)
@@ -186,13 +189,13 @@ def test_nothing_is_taken_behind_a_letter_that_found_no_room(monkeypatch: pytest
     assert not accept(letter(small, 1, 0))
     assert refused(accept(letter(large, 2, 0))) == [(Reason.OVERLOADED, (2,))]
     assert refused(accept(letter(small, 2, 1))) == [(Reason.OVERLOADED, (1,))]
-    assert not accept(letter(small, 1, 1)), "of an earlier run: it was given again since"
+    assert not accept(letter(small, 1, 1)), "a batch from an older attempt should be ignored"
     assert not accept(letter(small, 3, 0))
 
 
 @pytest.mark.parametrize("reason", [Reason.OVERLOADED, Reason.FULL])
 def test_a_write_whose_refusal_was_lost_does_not_come_behind_a_later_one(reason: Reason) -> None:
-    """The later one was taken, and the first given again when it seemed lost: both were acknowledged."""
+    """Regression test: the later write was accepted, the first was retransmitted, and both were acknowledged."""
     trio = Trio().boot()
     trio.done(create("s"))
     policy = trio.leader.policy
@@ -207,12 +210,12 @@ def test_a_write_whose_refusal_was_lost_does_not_come_behind_a_later_one(reason:
     trio.tick(2 * RETRANSMIT_TICKS)
     writer.propose(append("s", b"third,"), "third")
     trio.tick(2)
-    assert writer.content("s") == b"first,third,", "the second was refused"
+    assert writer.content("s") == b"first,third,", "the second write should have been rejected"
     assert not writer.replica.pending
 
 
 def test_where_no_disk_has_room_writes_are_refused_at_once_also_after_an_election() -> None:
-    """What may be in a log comes again and again, for 15 s. What came since did, too, and so never ended."""
+    """Regression test: writes that may be in a log are resent for 15 s. Newer writes were too, so it never ended."""
     trio = Trio().boot()
     trio.done(create("s"))
     former, writer = trio.leader, trio.nodes["n3"]
@@ -236,13 +239,16 @@ def test_where_no_disk_has_room_writes_are_refused_at_once_also_after_an_electio
             writer.propose(append("s", bytes(MAX_ENTRY_BYTES // 20)), given[-1])
         trio.tick()
     assert len(told) > len(given) - 500
-    writer.propose(Delete("s"), "room")
+    writer.propose(Delete("s"), "delete")
     trio.tick(2)
-    assert "room" in writer.answers
+    assert "delete" in writer.answers
 
 
 def test_a_former_leader_that_refuses_late_changes_no_order() -> None:
-    """It refused the second of two, when the next leader had refused both: that one took the second first."""
+    """Regression test: the old leader's late rejection made the follower resend only the second of two writes.
+
+    The new leader had rejected both, and then accepted the second one first.
+    """
     follower = Follower()
     for name in ("first", "second"):
         follower.replica.propose(append("s", name.encode()), name, 0)
@@ -254,7 +260,7 @@ def test_a_former_leader_that_refuses_late_changes_no_order() -> None:
 
 
 def test_what_was_sent_to_a_leader_of_another_term_is_not_taken() -> None:
-    """It may be behind what that one refused; whoever sent it gives all of it to the leader of this term."""
+    """Such a batch may follow rejected writes. Its sender resends all open writes to the leader of the current term."""
     leader = Trio().boot().leader.replica
     letter = (Proposal(Origin(77, 1), append("s", b"x")),)
     assert refused(leader.proposer.accept(Forward(letter, Term(leader.core.term + 1), 1, 0), Policy())) == [
@@ -277,11 +283,11 @@ def test_a_question_is_asked_again_though_writes_are_answered() -> None:
             follower.turn()
             assert not follower.replica.pending
             return
-    raise AssertionError("it waits until it is given up")
+    raise AssertionError("the dropped read index request was never retransmitted")
 
 
 def test_nothing_overtakes_a_large_write_nor_is_overtaken_by_it() -> None:
-    """It travels apart from others: one that was sent behind it came before it, and both were acknowledged."""
+    """Regression test: large messages are sent separately, so a later write overtook one and both were acknowledged."""
     follower = Follower()
     commands = [append("s", bytes(size)) for size in (10, 20, 2 * MIB, 3 * MIB, 30, 40)]
     for number, command in enumerate(commands):
@@ -289,7 +295,7 @@ def test_nothing_overtakes_a_large_write_nor_is_overtaken_by_it() -> None:
     given = []
     while letter := forwarded(follower.turn()):
         given.append([each.command for each in letter])
-        assert not forwarded(follower.turn()), "it waits for what is under way"
+        assert not forwarded(follower.turn()), "the next write should wait for those in flight"
         effects = [follower.commit(proposal, turns=1) for proposal in letter]
         assert effects[-1].more == (len(given) < 4)
     assert given == [commands[:2], commands[2:3], commands[3:4], commands[4:]]
@@ -315,7 +321,7 @@ def test_what_an_earlier_life_is_told_is_nothing_to_this_one() -> None:
 def test_a_leader_that_cannot_commit_appends_its_writes_once_and_no_more_than_has_room(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It appended all that waited again every three seconds, for as long as the others answered heartbeats only."""
+    """Regression test: while followers answered only heartbeats, the leader re-appended its writes every 3 s."""
     monkeypatch.setattr(proposer, "MAX_INFLIGHT_BYTES", 6_000)
     trio = Trio().boot()
     trio.done(create("s"))

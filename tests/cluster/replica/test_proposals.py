@@ -1,4 +1,4 @@
-"""Writes that wait for the log: whatever leaders refuse, and in whatever order one hears of it, none is forgotten."""
+"""The proposal queue loses no write, whichever writes are rejected and in whichever order rejections arrive."""
 
 from durable_streams_cluster.replica.proposals import WINDOW_BYTES, Proposals
 from durable_streams_cluster.streams.commands import Delete
@@ -24,7 +24,7 @@ def test_they_are_given_in_order_and_once() -> None:
 
 
 def test_nothing_stays_of_what_was_given_up_before_a_leader_got_it() -> None:
-    """Without a leader for an hour, all that clients had given up by then was still in memory."""
+    """Regression test: after an hour without a leader, all timed-out writes were still in memory."""
     proposals = some(4)
     assert proposals.give_up(before_ms=3) == ([1, 2], [])
     assert len(proposals._unsent) == 2
@@ -39,8 +39,11 @@ def test_what_was_refused_is_given_again_with_all_behind_it() -> None:
 
 
 def test_a_late_refusal_takes_nothing_from_those_that_wait() -> None:
-    """A leader that hands over refuses two letters; between the two answers another leader is known. Those of the
-    first letter waited for their turn, the second answer threw them out, and nobody gave them to anybody again."""
+    """Regression test: writes were never resent if the leader changed between two rejections.
+
+    During a leadership transfer, the leader rejected two batches. The writes of the first were already requeued for the
+    new leader when the second rejection removed them from the queue.
+    """
     proposals = some(4)
     assert given(proposals) == [1, 2, 3, 4]
     proposals.give_all_again()
@@ -61,7 +64,7 @@ def test_a_late_refusal_counts_only_what_still_waits() -> None:
 
 
 def test_no_more_is_under_way_than_a_connection_keeps() -> None:
-    """What is too much for it is dropped; all was given again, and so for ever."""
+    """Regression test: the connection dropped the excess, and all writes were resent indefinitely."""
     proposals = Proposals(incarnation=7)
     for number in range(1, 11):
         proposals.add(Delete(f"path {number}"), number, WINDOW_BYTES // 4, now_ms=number)
@@ -77,7 +80,7 @@ def test_no_more_is_under_way_than_a_connection_keeps() -> None:
     assert proposals.refused([2], proposals.run, for_good=True)
     assert under_way() == [5, 6]
     proposals.give_again(5)
-    assert proposals.applied(6) is not None, "by the last leader"
+    assert proposals.applied(6) is not None, "the previous leader committed write 6"
     assert under_way() == [5, 7]
     proposals.give_up(before_ms=9)
     assert under_way() == [9, 10]
@@ -91,8 +94,10 @@ def test_what_a_leader_refused_at_once_is_certainly_not_stored() -> None:
 
 
 def test_what_was_given_before_is_not_called_refused() -> None:
-    """The last leader put it into its log, and this one has it from there: told "nothing was stored", the client sent
-    it once more, and it was stored twice."""
+    """Regression test: a write was stored twice after the client was wrongly told that nothing was stored.
+
+    The new leader rejected the write, but already had it in its log from the previous leader.
+    """
     proposals = some(3)
     assert given(proposals) == [1, 2, 3]
     proposals.give_all_again()
@@ -101,5 +106,5 @@ def test_what_was_given_before_is_not_called_refused() -> None:
     assert given(proposals) == [4]
     assert [own.token for own in proposals.refused([2, 4], 2, for_good=True)] == [4]
     proposals.give_again(2)
-    assert given(proposals) == [2, 3], "it waits on"
+    assert given(proposals) == [2, 3], "write 2 should still be pending"
     assert proposals.give_up(before_ms=9) == ([], [1, 2, 3])

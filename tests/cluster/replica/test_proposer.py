@@ -1,4 +1,4 @@
-"""What a leader of several sends for what it proposes."""
+"""The log entries and messages that a leader produces for its proposals."""
 
 from durable_streams_cluster.raft.messages import AppendEntries
 from durable_streams_cluster.replica.messages import PeerMessage
@@ -24,7 +24,7 @@ def test_under_load_what_is_committed_is_told_with_the_next_entry() -> None:
         trio.round()
     assert len(leader.answers) >= 20
     assert len(sent) >= 20
-    assert all(message.entries for message in sent), "none is sent for the commit index alone"
+    assert all(message.entries for message in sent), "no message should carry only the commit index"
     trio.settle()
     assert {node.content("s") for node in trio.nodes.values()} == {b"".join(b"%02d" % number for number in range(30))}
 
@@ -36,5 +36,5 @@ def test_a_stream_that_is_due_ends_once_before_the_appends_of_an_entry() -> None
         node.propose(append(path, b"x"), number)
     node.settle()
     _, commands, _ = node.entries()[-1]
-    shown = [f"end {each.path}" if isinstance(each, Expire) else getattr(each, "path", "") for each in commands]
-    assert shown == ["end a", "a", "a", "end b", "b", "a", "b"]
+    shown = [f"expire {each.path}" if isinstance(each, Expire) else getattr(each, "path", "") for each in commands]
+    assert shown == ["expire a", "a", "a", "expire b", "b", "a", "b"]

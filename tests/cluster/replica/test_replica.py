@@ -1,4 +1,4 @@
-"""Single turns: what is written before what is answered, and what is left after a crash at any point."""
+"""Replica steps: the order of writes, fsyncs and completions, and recovery from a crash at any point."""
 
 import copy
 from random import Random
@@ -25,7 +25,7 @@ def puts(batch: WriteBatch) -> list[Put]:
 
 
 def kinds(node: Node, since: int = 0) -> list[str]:
-    """The first letters of the keys each write put, write by write."""
+    """Return, for each batch, the distinct first letters of the keys that it wrote."""
     return ["".join(sorted({op.key[:1].decode() for op in puts(batch)})) for batch in node.batches[since:]]
 
 
@@ -35,12 +35,12 @@ def test_a_node_leads_only_once_its_vote_is_durable() -> None:
     first = node.turn()
     assert first.must_sync
     assert kinds(node) == ["H"]
-    assert node.turn().ticket == 0, "nothing happens until the vote is durable"
+    assert node.turn().ticket == 0, "nothing should happen until the vote is durable"
     node.sync()
     second = node.turn()
     assert BecameLeader(NodeId("n1"), Term(1)) in second.events
     assert kinds(node) == ["H", "E"]
-    assert not node.replica.is_active_leader, "what was committed before is not known yet"
+    assert not node.replica.is_active_leader, "the leader's no-op is not committed yet"
     node.sync()
     node.turn()
     assert node.replica.is_active_leader
@@ -61,8 +61,8 @@ def test_nothing_is_applied_visible_or_answered_before_it_is_durable() -> None:
     node.sync()
     applied = step(node.replica, node.now)
     assert [token for token, _ in applied.completions] == ["create", "append"]
-    assert not applied.must_sync, "the entry is durable already: no second sync"
-    assert node.content("s") is None, "readers see a turn only when it is written"
+    assert not applied.must_sync, "the entry is already durable, so no second sync is needed"
+    assert node.content("s") is None, "readers should see a step only after its batch is written"
     node.carry_out(applied)
     assert kinds(node, before) == ["E", "GLOS"]
     assert node.content("s") == b"x"
@@ -86,7 +86,7 @@ def test_what_arrives_between_turns_shares_an_entry_and_a_sync() -> None:
     assert effects.must_sync
     assert len(node.unsynced) == 1
     node.settle()
-    assert list(node.answers) == list(range(100)), "answers come in the order of the proposals"
+    assert list(node.answers) == list(range(100)), "writes should complete in proposal order"
 
 
 def test_turns_are_pipelined_and_a_later_sync_covers_the_earlier() -> None:
@@ -139,7 +139,7 @@ def test_nothing_is_held_longer_than_its_time_but_for_the_disk() -> None:
     node.steady_ms += HOLD_MS
     busy = step(node.replica, node.now, syncing=True)
     assert not busy.batch
-    assert not busy.held_ms, "the end of the sync brings the turn"
+    assert not busy.held_ms, "the end of the sync triggers the next step"
     node.carry_out(busy)
     node.turn()
     assert len(node.entries()) == before + 2
@@ -152,7 +152,7 @@ def test_a_refused_batch_changes_nothing_for_readers_and_is_tried_again() -> Non
     node.done(create("s"))
     node.done(append("s", b"1"))
     node.propose(append("s", b"2"), "two")
-    entries = step(node.replica, node.now)  # the store refuses this one: nothing is carried out
+    entries = step(node.replica, node.now)  # Simulate a write stall by not executing the effects.
     stored = list(node.kv.scan(Family.LOG, b"", b"\xff"))
     assert node.content("s") == b"1"
     node.propose(append("s", b"3"), "three")
@@ -161,8 +161,8 @@ def test_a_refused_batch_changes_nothing_for_readers_and_is_tried_again() -> Non
     node.sync()
     applied = step(node.replica, node.now)
     assert [token for token, _ in applied.completions] == ["two"]
-    assert node.content("s") == b"1", "applied, refused by the store, and so not visible"
-    assert Node(copy.copy(node.batches)).boot().content("s") == b"12", "a crash now: the entry is there"
+    assert node.content("s") == b"1", "an applied entry should be invisible while its batch is stalled"
+    assert Node(copy.copy(node.batches)).boot().content("s") == b"12", "the entry should survive a crash"
     node.carry_out(applied)
     assert node.content("s") == b"12"
     node.settle()
@@ -217,7 +217,7 @@ def test_cluster_time_never_goes_back_over_a_restart() -> None:
     assert again.replica.proposer.leader_since_ms >= unapplied
     again.wall_ms -= 900_000
     again.done(create("t"))
-    assert again.replica.time.at(again.now) >= unapplied, "a wall clock that jumps moves nothing"
+    assert again.replica.time.at(again.now) >= unapplied, "a wall clock jump should not affect cluster time"
 
 
 def test_giving_up_tells_what_never_reached_the_log_from_what_did() -> None:
@@ -232,13 +232,13 @@ def test_giving_up_tells_what_never_reached_the_log_from_what_did() -> None:
     assert node.replica.give_up(node.steady_ms) == Abandoned(withdrawn=[], unknown=[], reads=[])
     node.sync()
     node.settle()
-    assert node.content("s") == b"in the log,younger,", "unknown means that it may happen, withdrawn that it does not"
+    assert node.content("s") == b"in the log,younger,", "a withdrawn write must never be applied"
     assert [token for token in node.answers if isinstance(token, str)] == ["younger"]
 
 
 def test_the_log_of_an_idle_node_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What only keeps the time was taken for nothing: an entry each ten seconds, for years."""
-    monkeypatch.setattr(log_compaction, "KEPT_LOG_BYTES", 2_000)
+    """Regression test: entries that only record time counted as 0 bytes, so the log grew by one every ten seconds."""
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 2_000)
     node = Node().boot()
     node.done(create("s", ttl_s=10**6))
     for _ in range(100):
@@ -249,7 +249,7 @@ def test_the_log_of_an_idle_node_has_an_end(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_compaction_keeps_a_tail_and_a_restart_works_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_compaction, "KEPT_LOG_BYTES", 2_000)
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 2_000)
     node = Node().boot()
     node.done(create("s"))
     lengths = []
@@ -268,8 +268,8 @@ def test_compaction_keeps_a_tail_and_a_restart_works_after_it(monkeypatch: pytes
 
 
 def test_a_log_does_not_grow_over_many_short_lives(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each counted only what it appended itself, and a node that is often started anew kept everything for ever."""
-    monkeypatch.setattr(log_compaction, "KEPT_LOG_BYTES", 2_000)
+    """Regression test: each run counted only its own entries, so a node that restarted often never compacted."""
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 2_000)
     node = Node().boot()
     node.done(create("s"))
     for number in range(60):
@@ -281,13 +281,13 @@ def test_a_log_does_not_grow_over_many_short_lives(monkeypatch: pytest.MonkeyPat
 
 
 def test_compaction_never_drops_what_is_not_applied(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_compaction, "KEPT_LOG_BYTES", 500)
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 500)
     node = Node().boot()
     node.done(create("s"))
     for number in range(50):
         node.propose(append("s", b"%03d" % number + b"." * 97), number)
         node.steady_ms += HOLD_MS
-        node.turn()  # no sync ends: nothing commits
+        node.turn()  # No fsync completes, so nothing commits.
     again = Node(node.batches).boot()
     assert len(again.content("s") or b"") == 5_000
 
@@ -299,14 +299,14 @@ def test_compaction_after_a_restart_keeps_what_the_last_run_left_unapplied(monke
         node.propose(append("s", b"%d" % number), number)
         node.steady_ms += HOLD_MS
         node.turn()
-    monkeypatch.setattr(log_compaction, "KEPT_LOG_BYTES", 100)
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 100)
     again = Node(node.batches)
     again.replica.tick()
     again.turn()
     for number in range(5):
         again.propose(append("s", b"x" * 100), number)
     again.sync()
-    again.turn()  # leads now, and hands over more than is kept, before the old entries are applied
+    again.turn()  # Becomes leader and exceeds the retention limit before the old entries are applied.
     third = Node(again.batches).boot()
     assert (third.content("s") or b"")[:5] == b"01234"
 
@@ -322,33 +322,33 @@ def test_an_entry_of_a_newer_build_stops_the_node() -> None:
     assert node.content("s") is None
 
 
-# ------------------------------------------------------------------------------------------------------------ crashes
+# Crash recovery
 
 
 def numbers(node: Node, paths: list[str]) -> list[int]:
-    """Everything that was appended, in order."""
+    """Return the sorted numbers that were appended to these streams."""
     found: list[int] = []
     for path in paths:
         there = [int(each) for each in (node.content(path) or b"").split(b",") if each]
-        assert there == sorted(there), "in order"
+        assert there == sorted(there), "appends were reordered"
         found += there
     return sorted(found)
 
 
 def recovered(node: Node, survived: int, acknowledged: int, paths: list[str]) -> None:
-    """After a crash that left the first ``survived`` writes, exactly a prefix of what was proposed is there."""
+    """Assert that a crash that preserves ``survived`` batches recovers exactly a prefix of the proposals."""
     again = Node(node.batches[:survived]).boot()
     found = numbers(again, paths)
-    assert found == list(range(len(found))), "a prefix, each once"
-    assert len(found) >= acknowledged, "what was acknowledged is there"
+    assert found == list(range(len(found))), "the recovered writes are not an exact prefix"
+    assert len(found) >= acknowledged, "an acknowledged write was lost"
     again.done(append(paths[0], b"999999,"))
-    assert numbers(again, paths)[-1] == 999999, "the node goes on"
+    assert numbers(again, paths)[-1] == 999999, "the node should accept writes after recovery"
 
 
-@pytest.mark.parametrize("kept_log_bytes", [log_compaction.KEPT_LOG_BYTES, 60])
+@pytest.mark.parametrize("kept_log_bytes", [log_compaction.RETAINED_LOG_BYTES, 60])
 def test_crash_at_every_point(seed: int, kept_log_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Proposals, turns and syncs in random order; after each step a crash that loses any unsynced writes."""
-    monkeypatch.setattr(log_compaction, "KEPT_LOG_BYTES", kept_log_bytes)
+    """Run proposals, steps and fsyncs in random order. After each, simulate a crash that loses unsynced batches."""
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", kept_log_bytes)
     random = Random(seed)
     paths = ["a", "b", "c"]
     node = Node().boot()
@@ -356,11 +356,11 @@ def test_crash_at_every_point(seed: int, kept_log_bytes: int, monkeypatch: pytes
         node.done(create(path))
     proposed = 0
     for _ in range(60):
-        step = random.choice(["propose", "propose", "propose", "turn", "turn", "sync"])
-        if step == "propose":
+        action = random.choice(["propose", "propose", "propose", "step", "step", "sync"])
+        if action == "propose":
             node.propose(append(random.choice(paths), b"%d," % proposed), proposed)
             proposed += 1
-        elif step == "turn":
+        elif action == "step":
             node.turn()
         elif node.unsynced:
             node.sync()
@@ -383,8 +383,8 @@ def test_a_crash_inside_a_delete_and_recreate_leaves_one_stream_or_the_other() -
 
 
 def test_a_turn_applies_no_more_than_it_can_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A follower that caught up on many deletions had a batch that no store takes, and again after each start."""
-    monkeypatch.setattr(apply, "AT_ONCE", 20)
+    """Regression test: a follower that caught up on many deletes built an oversized batch, after every restart too."""
+    monkeypatch.setattr(apply, "MAX_KEYS_PER_STEP", 20)
     trio = Trio().boot()
     for number in range(30):
         trio.done(create(f"s{number}"))

@@ -1,4 +1,4 @@
-"""Each command of an origin is applied once, whatever comes twice, late or never."""
+"""Sessions apply each command once, despite duplicated, reordered and missing sequence numbers."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -39,11 +39,11 @@ def test_who_wrote_longest_ago_is_forgotten() -> None:
         2: None,
         MAX_ORIGINS + 1: Session(Index(MAX_ORIGINS + 2), 1),
     }
-    assert sessions.is_new(2, 5), "it is not known any more"
+    assert sessions.is_new(2, 5), "origin 2 should have been evicted"
 
 
 def test_a_restarted_replica_forgets_the_same_origin_as_one_that_ran_on() -> None:
-    # Both wrote last in entry 7, the larger incarnation first: a restart reads them from the store, by incarnation.
+    # Both origins last wrote in entry 7, the higher run ID first. A restart loads them in run ID order instead.
     ran_on = Sessions({})
     ran_on.applied(9, 1, Index(7))
     ran_on.applied(3, 1, Index(7))

@@ -1,4 +1,4 @@
-"""What becomes of the pieces of a snapshot: lost, late, large, or in the way of others."""
+"""Snapshot chunk transfer: retransmission, flow control and rate limiting."""
 
 import pytest
 
@@ -7,8 +7,8 @@ from durable_streams_cluster.replica import snapshots
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.messages import ChunkTaken, PeerMessage, SnapshotChunk
 from durable_streams_cluster.replica.snapshots import (
-    GIVE_UP_TICKS,
-    SENT_AGAIN_TICKS,
+    RESEND_TICKS,
+    SEND_TIMEOUT_TICKS,
     SLOW_BYTES,
     WINDOW_BYTES,
     SnapshotInstalled,
@@ -36,7 +36,7 @@ def test_a_broken_connection_costs_what_was_under_way_only() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("reached", [0, 6])
 def test_who_cannot_be_reached_is_sent_one_piece_a_tick(reached: int) -> None:
-    """Each is lost at once, which must not make another turn: the leader would do nothing else."""
+    """Each send fails at once. If that triggered another step, the leader would spin in a busy loop."""
     trio = lagging(4000)
     far_behind(trio, reached)
     tried = 0
@@ -99,13 +99,13 @@ def test_a_snapshot_leaves_room_for_others(monkeypatch: pytest.MonkeyPatch) -> N
         before = len(seen)
         trio.tick()
         by_tick.append(len(seen) - before)
-    assert max(by_tick) <= 2, "256 KiB each"
+    assert max(by_tick) <= 2, "at most two chunks of 256 KiB fit the rate limit"
     assert sum(by_tick) > 10
     agree(trio)
 
 
 def test_of_large_appends_one_is_under_way_at_a_time() -> None:
-    """Four waited for each other on a slow link, where the last did not fit: each attempt ended at the third."""
+    """Regression test: four large chunks overflowed a slow link's queue, so every attempt failed after the third."""
     trio = lagging()
     for _ in range(6):
         trio.done(append("kept", bytes(2 * MIB)))
@@ -129,7 +129,7 @@ def test_of_large_appends_one_is_under_way_at_a_time() -> None:
 
 
 def test_a_large_piece_is_not_sent_again_while_it_is_under_way() -> None:
-    """On a slow link the copy held up the next piece until there was no room, and the attempt began anew for ever."""
+    """Regression test: on a slow link, the duplicate filled the queue, and the transfer restarted indefinitely."""
     trio = lagging()
     for _ in range(3):
         trio.done(append("kept", bytes(16 * MIB)))
@@ -142,7 +142,7 @@ def test_a_large_piece_is_not_sent_again_while_it_is_under_way() -> None:
 
     trio.passes = takes
     trio.cut.clear()
-    trio.tick(SENT_AGAIN_TICKS + 16 * MIB // SLOW_BYTES - 10)
+    trio.tick(RESEND_TICKS + 16 * MIB // SLOW_BYTES - 10)
     assert len({each.number for each in under_way}) == len(under_way)
     trio.tick(60)
     assert len({each.number for each in under_way}) < len(under_way)
@@ -153,7 +153,7 @@ def test_pieces_that_were_dropped_without_a_word_are_sent_again() -> None:
     trio = lagging(4000)
     far_behind(trio, 6)
     seen = pieces(trio)
-    trio.tick(SENT_AGAIN_TICKS + SLOW_TICKS + 5)
+    trio.tick(RESEND_TICKS + SLOW_TICKS + 5)
     assert len({attempt for attempt, _ in seen}) == 1
     assert trio.saw(SnapshotInstalled) == ["n3"]
     agree(trio)
@@ -161,7 +161,7 @@ def test_pieces_that_were_dropped_without_a_word_are_sent_again() -> None:
 
 @pytest.mark.slow
 def test_what_came_while_the_store_took_no_write_is_taken_then() -> None:
-    """Ticks went on, so the node knew no leader any more, and dropped pieces that came before the next heartbeat."""
+    """Regression test: the node forgot its leader during the stall and dropped chunks until the next heartbeat."""
     trio = lagging(4000)
     node = trio.nodes["n3"]
     seen = pieces(trio)
@@ -188,7 +188,7 @@ def test_who_is_gone_for_good_is_given_up_though_it_hardly_got_anything() -> Non
     far_behind(trio, 1)
     trio.cut.add("n3")
     leader = trio.leader.replica
-    for _ in range(GIVE_UP_TICKS + SLOW_TICKS + 10):
+    for _ in range(SEND_TIMEOUT_TICKS + SLOW_TICKS + 10):
         leader.lost(trio.nodes["n3"].replica.identity.node)
         trio.tick()
-    assert leader._snapshots.sender.hold is None, "nothing is pinned for it"
+    assert leader._snapshots.sender.hold is None, "the snapshot should no longer be pinned"

@@ -1,4 +1,4 @@
-"""A follower that lacks what the log has no more gets the state; whatever happens, it shows all or what it did."""
+"""Snapshot installation is atomic: a follower serves either its previous state or the complete snapshot."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from durable_streams_cluster.raft import FEATURE_LEVEL, EntryId, RequestVote, Ro
 from durable_streams_cluster.replica import log_compaction
 from durable_streams_cluster.replica.forwarding import RETRANSMIT_TICKS
 from durable_streams_cluster.replica.messages import ChunkTaken, PeerMessage, SnapshotChunk
-from durable_streams_cluster.replica.snapshots import FORGET_TICKS, GIVE_UP_TICKS, SnapshotInstalled, SnapshotSent
+from durable_streams_cluster.replica.snapshots import FORGET_TICKS, SEND_TIMEOUT_TICKS, SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.streams.commands import Create
 from durable_streams_cluster.streams.outcomes import Appended, Created
@@ -43,7 +43,7 @@ def test_who_lacks_what_is_compacted_gets_the_state() -> None:
 
 
 def without_its_end(trio: Trio) -> list[PeerMessage]:
-    """``n3`` gets a snapshot but for its last piece, which is under way: what is returned."""
+    """Deliver a snapshot to ``n3`` except for its final chunk, and return a list with the withheld chunk."""
     stuck: list[PeerMessage] = []
 
     def holds_the_last(sender: str, to: str, message: PeerMessage) -> bool:
@@ -67,20 +67,20 @@ def test_a_sender_holds_the_log_that_the_follower_will_want() -> None:
     trio.passes = lambda sender, to, message: True
     trio.nodes["n3"].replica.deliver(trio.leader.replica.identity.node, stuck)
     trio.tick(20)
-    assert trio.saw(SnapshotInstalled) == ["n3"], "one was enough"
+    assert trio.saw(SnapshotInstalled) == ["n3"], "one snapshot should be enough"
     agree(trio)
 
 
 def test_what_is_appended_while_a_snapshot_travels_is_held_up_to_its_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Seed 1957 of the simulator: with less held, each snapshot was followed by the next, for ever."""
+    """Regression test (simulator seed 1957): with less log retained, each snapshot required another one."""
     trio = lagging(600)
-    monkeypatch.setattr(log_compaction, "HELD_LOG_BYTES", 50_000)
+    monkeypatch.setattr(log_compaction, "MAX_PINNED_LOG_BYTES", 50_000)
     stuck = without_its_end(trio)
     for _ in range(300):
         trio.done(append("kept", BODY))
     trio.nodes["n3"].replica.deliver(trio.leader.replica.identity.node, stuck)
     trio.tick(20)
-    assert trio.saw(SnapshotInstalled) == ["n3"], "one was enough"
+    assert trio.saw(SnapshotInstalled) == ["n3"], "one snapshot should be enough"
     for _ in range(100):
         trio.done(append("kept", BODY))
     agree(trio)
@@ -88,8 +88,10 @@ def test_what_is_appended_while_a_snapshot_travels_is_held_up_to_its_size(monkey
 
 
 def test_a_snapshot_takes_its_time_while_somebody_waits_at_who_gets_it() -> None:
-    """What waits was given to the leader once more after three seconds, and what had arrived until then was dropped: a
-    state that takes longer never came, as long as anybody asked there for anything."""
+    """Regression test: retransmitting a write after three seconds discarded the partially received snapshot.
+
+    A longer transfer could never finish while the follower had requests pending.
+    """
     trio = lagging(600)
     stuck: list[PeerMessage] = []
 
@@ -101,7 +103,7 @@ def test_a_snapshot_takes_its_time_while_somebody_waits_at_who_gets_it() -> None
 
     trio.passes = holds_the_last
     trio.cut.clear()
-    trio.nodes["n3"].propose(append("kept", b"asked"))
+    trio.nodes["n3"].propose(append("kept", b"pending"))
     trio.tick(3)
     assert stuck
     trio.tick(RETRANSMIT_TICKS + 10)
@@ -109,7 +111,7 @@ def test_a_snapshot_takes_its_time_while_somebody_waits_at_who_gets_it() -> None
     assert len(stuck) == 1
     trio.nodes["n3"].replica.deliver(trio.leader.replica.identity.node, stuck)
     trio.settle()
-    assert trio.saw(SnapshotInstalled) == ["n3"], "one was enough"
+    assert trio.saw(SnapshotInstalled) == ["n3"], "one snapshot should be enough"
     agree(trio)
 
 
@@ -126,7 +128,7 @@ def test_an_attempt_that_fails_begins_anew_and_leaves_nothing() -> None:
 
     trio.passes = loses_one
     trio.cut.clear()
-    trio.tick(3 * GIVE_UP_TICKS)
+    trio.tick(3 * SEND_TIMEOUT_TICKS)
     assert lost == 2
     assert trio.saw(SnapshotInstalled) == ["n3"]
     agree(trio)
@@ -148,19 +150,19 @@ def test_what_came_of_an_attempt_before_the_disk_was_full_gives_its_room_back() 
     trio.cut.clear()
     trio.tick(20)
     assert {0, 1, 2} <= came
-    with pytest.raises(AssertionError, match="left of another epoch"):
+    with pytest.raises(AssertionError, match="key from an obsolete epoch"):
         everything(trio.nodes["n3"])
     trio.tick(FORGET_TICKS + 20)
     everything(trio.nodes["n3"])
     assert not trio.saw(SnapshotInstalled)
     trio.passes, policy.disk_pressure = lambda *_: True, lambda _: Room.PLENTY
-    trio.tick(GIVE_UP_TICKS)
+    trio.tick(SEND_TIMEOUT_TICKS)
     assert trio.saw(SnapshotInstalled) == ["n3"]
     agree(trio)
 
 
 def test_one_that_is_whole_waits_for_a_turn_however_long() -> None:
-    """While memtables are written out, say."""
+    """The next step can be delayed for a long time, for example by a memtable flush."""
     trio = lagging(600)
     node = trio.nodes["n3"]
     trio.cut.clear()
@@ -171,9 +173,9 @@ def test_one_that_is_whole_waits_for_a_turn_however_long() -> None:
             each.replica.tick()
         trio.round()
     assert node.replica._snapshots._complete is not None
-    for _ in range(GIVE_UP_TICKS):
+    for _ in range(SEND_TIMEOUT_TICKS):
         node.replica.tick()
-    assert not node.replica._snapshots.receiver.has_more, "nothing of it is swept"
+    assert not node.replica._snapshots.receiver.has_more, "the snapshot should not be garbage-collected"
     trio.settle()
     assert trio.saw(SnapshotInstalled) == ["n3"]
     agree(trio)
@@ -203,7 +205,7 @@ def test_a_node_that_dies_after_an_install_goes_on_from_it() -> None:
         trio.tick()
     trio.restart("n3")
     trio.tick(30)
-    assert trio.saw(SnapshotInstalled) == ["n3"], "not another one"
+    assert trio.saw(SnapshotInstalled) == ["n3"], "no second snapshot should be needed"
     agree(trio)
 
 
@@ -290,7 +292,7 @@ def test_the_state_of_a_newer_build_stops_the_node_before_it_is_shown() -> None:
     follower = trio.nodes["n3"]
     follower.replica.levels.own = trio.leader.replica.store.applied.level - 1
     trio.cut.clear()
-    with pytest.raises(FromNewerBuild, match=r"the snapshot of n. needs feature level"):
+    with pytest.raises(FromNewerBuild, match=r"the snapshot from n. needs feature level"):
         trio.tick(20)
     assert follower.content("old") == b"first"
 
@@ -312,7 +314,7 @@ def test_a_piece_that_comes_in_the_turn_of_a_new_term_is_swept_all_the_same() ->
 
 
 def test_who_leads_first_after_an_install_and_a_restart_knows_that_the_cluster_is_not_new() -> None:
-    """Its log is empty: it took the newest level at once, and members of an older build stopped."""
+    """Regression test: with an empty log, the leader chose the highest level at once, which stopped older builds."""
     trio = lagging()
     trio.cut.clear()
     while not trio.saw(SnapshotInstalled):

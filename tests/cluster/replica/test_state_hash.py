@@ -1,4 +1,4 @@
-"""A replica on which the same log did something else is found out, and stops."""
+"""A replica whose state diverges from the majority detects this and stops."""
 
 import pytest
 from msgspec.structs import replace
@@ -28,7 +28,7 @@ def test_equal_replicas_never_differ() -> None:
 
 
 def damage(trio: Trio, name: str) -> None:
-    """Its state says that a stream is one byte longer than it is."""
+    """Corrupt a node's state by making a stream's tail one byte too long, and restart the node."""
     node = trio.nodes[name]
     view = node.replica.store.committed
     ref = view.find("s")
@@ -48,10 +48,10 @@ def follower_of(trio: Trio) -> str:
 
 
 def ended(trio: Trio) -> str:
-    """Who ends itself, having found that a majority has other streams."""
-    with pytest.raises(CorruptData, match=r"did something else here than at n\d, n\d: this node shows") as found:
+    """Append until a node stops because it disagrees with the majority, and return its name."""
+    with pytest.raises(CorruptData, match=r"differs from that of the majority \(n\d, n\d\): this node has") as found:
         busy(trio, 3 * WINDOW)
-    others = str(found.value).partition(" at ")[2][:6]
+    others = str(found.value).partition(" majority (")[2][:6]
     return next(name for name in NAMES if name not in others)
 
 
@@ -65,7 +65,7 @@ def test_a_follower_whose_state_was_changed_stops() -> None:
 
 
 def test_it_is_a_leader_that_stops_if_the_others_agree() -> None:
-    """They used to end, and to be replaced by what it shows."""
+    """Regression test: the followers used to stop, and were then restored from the corrupt leader."""
     trio = Trio().boot()
     trio.done(create("s"))
     busy(trio, 10)
@@ -88,7 +88,7 @@ def test_of_two_that_differ_neither_stops_and_both_say_so() -> None:
     here = [name for name in NAMES if name != away]
     for number in range(3 * WINDOW):
         trio.done(append("s", b"%d" % number), at=here[number % 2])
-    assert sorted(trio.saw(Differs)) == here  # once each
+    assert sorted(trio.saw(Differs)) == here  # Each node reports the mismatch once.
     trio.cut = set()
     assert ended(trio) == changed
 
@@ -109,7 +109,7 @@ def test_windows_are_compared_whoever_comes_first() -> None:
     first = hashes(NotFound())
     first.end_of(window)
     (theirs,) = first.compare(ALL, leads=True)
-    assert not first.compare(ALL, leads=True)  # told once
+    assert not first.compare(ALL, leads=True)  # A hash is broadcast only once.
     late = hashes(NotFound())
     late.heard(ALL[0], theirs)
     late.end_of(window)

@@ -1,4 +1,4 @@
-"""Which directory a cluster goes on from when its quorum is lost, when that is refused, and what becomes of its log."""
+"""Unsafe recovery after quorum loss: choosing the source directory, and forcing a new cluster from it."""
 
 from msgspec.structs import replace
 
@@ -16,7 +16,7 @@ from tests.cluster.replica.three_replicas import Trio
 N1, N4 = NodeId("n1"), NodeId("n4")
 CLUSTER = "c-1"
 FIVE = Membership(tuple(Member(NodeId(f"n{number}"), number, f"host:{number}") for number in range(1, 6)))
-DAMAGE = "000012.log is damaged"
+DAMAGE = "000012.log is corrupt"
 
 
 def sound(number: int, term: int = 1, last: int = 9, applied: int | None = None, members: Membership = FIVE) -> Found:
@@ -38,11 +38,11 @@ def chosen(*found: Found, wanted: str | None = None) -> str:
 
 def refusal(*found: Found, wanted: str | None = None) -> str:
     choice = choose(found, wanted)
-    assert choice == Choice(None, choice.refusal), "nothing is said to be lost by what is not done"
+    assert choice == Choice(None, choice.refusal), "a rejected recovery should list no losses"
     return choice.refusal
 
 
-# ------------------------------------------------------------------------------------------------ which one
+# Choosing the source directory
 
 
 def test_the_later_term_has_more_and_then_the_longer_log() -> None:
@@ -53,22 +53,22 @@ def test_the_later_term_has_more_and_then_the_longer_log() -> None:
 
 def test_a_damaged_one_is_never_chosen() -> None:
     assert chosen(damaged(1), sound(2), damaged(3), damaged(4)) == "/n2"
-    assert refusal(sound(1), damaged(2), wanted="/n2") == f"/n2 is damaged, and nothing goes on from it: {DAMAGE}"
-    assert refusal(damaged(1), damaged(2), damaged(3)).startswith("no directory is sound: nothing can be recovered")
+    assert refusal(sound(1), damaged(2), wanted="/n2") == f"cannot recover from /n2 because it is corrupt: {DAMAGE}"
+    assert refusal(damaged(1), damaged(2), damaged(3)).startswith("no directory is intact, so recovery is impossible")
 
 
 def test_another_than_the_best_is_chosen_only_if_named_and_then_what_is_lost_is_said() -> None:
     found = sound(1, last=5), sound(2, last=6)
     assert chosen(*found, wanted="/n1") == "/n1"
-    assert "/n2 holds more (entry 6 of term 1), and is not chosen" in " ".join(choose(found, "/n1").lost)
-    assert refusal(*found, wanted="/n3") == "--from /n3 is none of the directories given"
+    assert "/n2 has a newer log (entry 6 of term 1) but was not chosen" in " ".join(choose(found, "/n1").lost)
+    assert refusal(*found, wanted="/n3") == "--from /n3 is not one of the given directories"
 
 
 def test_a_majority_that_is_sound_needs_no_recovery() -> None:
     said = refusal(sound(1), sound(2), sound(3), damaged(4))
-    assert said.startswith("n1, n2 and n3 are sound, and a majority of the voters (n1, n2, n3, n4 and n5)")
+    assert said.startswith("n1, n2 and n3 are intact, which is a majority of the voters (n1, n2, n3, n4 and n5)")
     assert "Next step: start these nodes" in said
-    assert refusal(sound(1, members=Membership(FIVE.members[:1]))).startswith("n1 is sound, and a majority")
+    assert refusal(sound(1, members=Membership(FIVE.members[:1]))).startswith("n1 is intact, which is a majority")
 
 
 def test_who_does_not_count_makes_no_majority() -> None:
@@ -79,44 +79,44 @@ def test_who_does_not_count_makes_no_majority() -> None:
 
 
 def test_those_who_belong_are_those_that_the_best_one_knows() -> None:
-    """n1 never heard that all but n2 were removed: it would wait for ever, and n2 alone goes on."""
+    """n1 never learned that all members except n2 were removed. n2 can run alone, so no recovery is needed."""
     two_alone = Membership((FIVE.members[1],))
-    assert refusal(sound(1), sound(2, last=20, members=two_alone)).startswith("n2 is sound, and a majority")
+    assert refusal(sound(1), sound(2, last=20, members=two_alone)).startswith("n2 is intact, which is a majority")
     assert chosen(sound(1, last=20), sound(2, members=two_alone)) == "/n1"
 
 
 def test_what_does_not_belong_together_is_not_compared() -> None:
     other = replace(damaged(2), cluster="c-2")
     assert refusal(sound(1), other).startswith(
-        "the directories are of different clusters: /n1 is of c-1, /n2 is of c-2"
+        "the directories belong to different clusters: /n1 belongs to c-1, /n2 belongs to c-2"
     )
     copy = replace(sound(1), directory="/copy")
     assert refusal(sound(1), copy).startswith("/n1 and /copy are copies of one directory")
-    assert refusal(sound(1), Found("/new", N4, 4)).startswith("/new is of no cluster")
+    assert refusal(sound(1), Found("/new", N4, 4)).startswith("/new does not belong to a cluster")
 
 
 def test_a_directory_that_cannot_tell_what_it_is_does_not_stand_in_the_way() -> None:
-    assert chosen(sound(1), Found("/lost", damage="identity is damaged")) == "/n1"
+    assert chosen(sound(1), Found("/lost", damage="identity is corrupt")) == "/n1"
 
 
 def test_nothing_goes_on_from_nothing() -> None:
     empty = replace(sound(1), held=Held(Term(0), EntryId(Term(0), Index(0)), EntryId(Term(0), Index(0)), Membership()))
-    assert refusal(empty) == "the sound directories hold nothing: there is nothing to go on from"
+    assert refusal(empty) == "the intact directories are empty, so there is nothing to recover"
 
 
 def test_what_may_be_lost_is_said() -> None:
     lost = choose([sound(1, term=4, last=9, applied=7), damaged(2)]).lost
-    assert lost[0].startswith("n2, n3, n4 and n5 may have stored and acknowledged more than entry 9 of term 4")
-    assert lost[1].startswith("no directory of n3, n4 and n5 was given")
-    assert lost[2].startswith("entries 8 to 9 are not known to have been acknowledged")
-    assert "answered 410" in lost[-1]
+    assert lost[0].startswith("n2, n3, n4 and n5 may have stored and acknowledged writes after entry 9 of term 4")
+    assert lost[1].startswith("no directory was given for n3, n4 and n5")
+    assert lost[2].startswith("entries 8 to 9 are not known to be committed")
+    assert "return 410" in lost[-1]
 
 
-# ------------------------------------------------------------------------------------------------ going on
+# Forcing a new cluster
 
 
 def gone_on(node: Node, drawn: int = 0) -> Node:
-    """The node of a cluster of one that goes on from what ``node`` has in its store."""
+    """Return the node of a new single-node cluster that is recovered from the store of ``node``."""
     held = read_log(node.kv, Membership.of("n1", "n2", "n3"))
     read_data(node.kv)
     batch = go_on(node.kv, held, Member(N1, 77, "host:1"), drawn)
@@ -133,7 +133,7 @@ def place(node: Node, path: str, offset: Offset) -> read.Place:
 
 
 def split() -> tuple[Trio, Offset]:
-    """n1 led, and took an append that nobody else has; n2 and n3 took another one, and answered with this offset."""
+    """Partition leader n1 with an unreplicated append. Return the offset of another append that n2 and n3 commit."""
     trio = Trio().boot()
     assert trio.leader is trio.nodes["n1"]
     trio.done(create("a"))
@@ -151,9 +151,9 @@ def split() -> tuple[Trio, Offset]:
 def test_an_offset_of_what_is_lost_is_gone_and_never_of_other_bytes() -> None:
     trio, lost = split()
     node = gone_on(trio.nodes["n1"]).boot()
-    assert node.content("a") == b"both here.", "what is in the log is kept"
+    assert node.content("a") == b"both here.", "uncommitted entries should be retained"
     assert place(node, "a", Offset(lost.generation, 5)) is read.Place.BOUNDARY
-    assert place(node, "a", lost) is read.Place.GONE, "it is where another append ends here"
+    assert place(node, "a", lost) is read.Place.GONE, "a different append ends at this position"
     answer = node.done(append("a", b" more"))
     assert isinstance(answer, Appended)
     assert answer.next_offset == Offset(LOST_GENERATIONS + 3, 15)
@@ -204,7 +204,7 @@ def test_the_members_are_this_node_alone_and_the_old_directories_are_removed() -
     trio = Trio().boot()
     trio.change(AddLearner(Member(N4, 4)))
     trio.cut = {"n1"}
-    # Not committed anywhere: a membership in the log, behind what is applied and what appends.
+    # Leave an uncommitted membership entry in the log, after an uncommitted command entry.
     trio.nodes["n1"].propose(create("a"))
     trio.settle()
     trio.ask(Remove(N4), at="n1")
@@ -219,7 +219,7 @@ def test_the_members_are_this_node_alone_and_the_old_directories_are_removed() -
 
 
 def test_a_log_of_which_nothing_was_applied_is_gone_on_from_too() -> None:
-    """What is sent to whoever joins must not begin with the first entry: the floor is not in the log."""
+    """A joining node must not be sent the log from its first entry, because the generation floor is not in the log."""
     trio = Trio()
     trio.passes = lambda sender, to, message: sender != "n1" or to != "n3"
     trio.tick(60)

@@ -1,4 +1,4 @@
-"""A vote is given once in a term, whatever a power cut leaves of its giver: it is on disk before it is told."""
+"""A node votes once per term, even across a power loss, because the vote is durable before it is sent."""
 
 from durable_streams_cluster.common.ids import NodeId, Term
 from durable_streams_cluster.raft import NOTHING, RequestVote, VoteReply
@@ -9,12 +9,12 @@ TERM = Term(4)
 
 
 def voter(node: Node | None = None) -> Node:
-    """``n2``; again, from what its disk kept."""
+    """Return a new ``n2``, or restart ``node`` from its synced batches."""
     return Node(node.batches[: node.synced] if node is not None else None, name="n2", voters=NAMES)
 
 
 def asked(node: Node, candidate: str) -> list[tuple[str, bool]]:
-    """It is asked for its vote, and takes a turn: to whom it tells what."""
+    """Deliver a vote request, run a step, and return the recipient and result of each vote sent."""
     node.replica.deliver(NodeId(candidate), [RequestVote(TERM, NOTHING)])
     return told(node)
 

@@ -1,4 +1,4 @@
-"""Three replicas that hear each other at once, but for whom a test cuts off."""
+"""An in-memory cluster of three replicas with instant message delivery and controllable partitions."""
 
 from collections.abc import Callable
 
@@ -16,7 +16,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class Trio:
-    """Each round: every node takes a turn, what it sends arrives, and its disk syncs."""
+    """Three replicas that run in rounds. In a round, each node runs a step, delivers its messages and syncs."""
 
     def __init__(self) -> None:
         self.nodes = {name: self._node(name) for name in NAMES}
@@ -28,36 +28,36 @@ class Trio:
         return Node(batches, name=name, voters=NAMES if name in NAMES else ())
 
     def join(self, name: str) -> None:
-        """An empty node starts; nobody knows it."""
+        """Start an empty node that is not a member yet."""
         self.nodes[name] = self._node(name)
 
     def change(self, wish: Wish, at: str | None = None) -> Result:
-        """What becomes of a change of the membership, once nothing moves."""
+        """Submit a configuration change, run until idle, and return its result."""
         token = self.ask(wish, at)
         self.settle()
         return self.nodes[at].changes[token] if at is not None else self.leader.changes[token]
 
     def ask(self, wish: Wish, at: str | None = None) -> object:
-        """Ask for a change; its token."""
+        """Submit a configuration change and return its token."""
         token = object()
         (self.leader if at is None else self.nodes[at]).replica.members.ask(wish, token)
         return token
 
     def restart(self, name: str) -> None:
-        """It is killed, and its power was cut: what was not synced is gone."""
+        """Restart a node after a power loss, which discards its unsynced batches."""
         node = self.nodes[name]
         self.nodes[name] = self._node(name, node.batches[: node.synced])
 
     @property
     def leader(self) -> Node:
-        """Who leads and is heard."""
+        """The active leader among the nodes that are not partitioned."""
         (leader,) = (
             node for name, node in self.nodes.items() if node.replica.is_active_leader and name not in self.cut
         )
         return leader
 
     def round(self) -> bool:
-        """Whether anything was done."""
+        """Run one round, and return whether any node did work."""
         busy = False
         for name, node in self.nodes.items():
             effects = node.turn()
@@ -75,14 +75,14 @@ class Trio:
                 self.nodes[to].replica.deliver(NodeId(sender), codec.unpack(payload).messages)
 
     def settle(self) -> None:
-        """Rounds until nothing happens."""
+        """Run rounds until all nodes are idle."""
         for _ in range(10_000):
             if not self.round():
                 return
-        raise AssertionError("it never ends")
+        raise AssertionError("the cluster did not become idle")
 
     def tick(self, count: int = 1) -> None:
-        """Time passes for all, and what follows from it."""
+        """Tick all nodes ``count`` times, running until idle after each tick."""
         for _ in range(count):
             for node in self.nodes.values():
                 node.steady_ms += 50
@@ -102,5 +102,5 @@ class Trio:
         return node.answers[token]
 
     def saw(self, kind: type) -> list[str]:
-        """At which nodes an event happened."""
+        """Return the name of the node for each recorded event of this type."""
         return [name for name, event in self.happened if isinstance(event, kind)]

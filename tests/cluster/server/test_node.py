@@ -88,8 +88,9 @@ def test_damage_that_is_met_while_it_runs_is_told_with_the_one_step_that_fits(
     with pytest.raises(CorruptData, match=rf"^9\.sst is damaged\. Next step: {step}") as raised:
         run(run_node(config, asyncio.Event(), lambda _: None))
     assert str(raised.value).count("Next step: ") == 1
-    assert "9.sst is damaged" in caplog.text
-    assert "Next step" not in caplog.text, "the last line has it"
+    logged = " ".join(f"{record.message} {vars(record).get('fields')}" for record in caplog.records)
+    assert "9.sst is damaged" in logged
+    assert "Next step" not in logged, "the last line has it"
     assert quarantine.is_marked(tmp_path) == others
     assert not others or (tmp_path / "needs-repair").read_text() == "9.sst is damaged\n"
 

@@ -120,7 +120,7 @@ def test_who_asks_before_there_was_ever_a_leader_is_answered() -> None:
                 client.put(stream, headers=TEXT),
             ):
                 assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")
-                assert "no leader answers" in answer.json()["error"]["message"]
+                assert "timed out waiting for the leader" in answer.json()["error"]["message"]
         assert not starting.done(), "nobody leads"
         starting.cancel()
         await serving.drain()

@@ -7,7 +7,7 @@ import pytest
 from durable_streams_cluster.api.interface import From, Page
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import Policies
-from durable_streams_cluster.replica.feature_level import SETTLES_MS
+from durable_streams_cluster.replica.feature_level import ROLLBACK_WINDOW_MS
 from durable_streams_cluster.replica.messages import AskRead, ReadAnswer
 from durable_streams_cluster.service.background import Jobs
 from durable_streams_cluster.service.local import LocalStreams
@@ -281,7 +281,7 @@ def test_a_node_that_is_alone_comes_to_use_what_its_build_knows() -> None:
         levels = world.driver.replica.levels
         levels.own += 1
         running = asyncio.ensure_future(jobs(world).run())
-        await asyncio.sleep(SETTLES_MS / 1000 + 5)
+        await asyncio.sleep(ROLLBACK_WINDOW_MS / 1000 + 5)
         assert levels.used == levels.own
         running.cancel()
 

@@ -111,7 +111,7 @@ def test_bytes_and_operations_in_flight_are_bounded_and_freed() -> None:
         world.disk.hold = True
         small = [asyncio.ensure_future(world.streams.append(append("s"))) for _ in range(5)]
         await settle()
-        with pytest.raises(Overloaded, match="operations"):
+        with pytest.raises(Overloaded, match="too many proposals"):
             await world.streams.append(append("s"))
         world.disk.release()
         await asyncio.gather(*small)
@@ -129,7 +129,7 @@ def test_a_stalled_store_refuses_new_writes_and_finishes_what_it_took() -> None:
         kv.stalls = 3
         first = asyncio.ensure_future(world.streams.append(append("s", b"1")))
         await settle()
-        with pytest.raises(Overloaded, match="busy"):
+        with pytest.raises(Overloaded, match="write stall"):
             await world.streams.append(append("s", b"2"))
         assert await content(world, "s") == b"", "reads go on, and see nothing new"
         assert isinstance(await first, Appended)

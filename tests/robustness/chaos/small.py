@@ -24,8 +24,8 @@ class SmallSettings(Settings, frozen=True):
 
 
 if __name__ == "__main__":
-    SmallKv.soon, log_compaction.KEPT_LOG_BYTES, snapshots.BYTES_PER_TICK = map(int, sys.argv[1:4])
-    log_compaction.HELD_LOG_BYTES = 16 * log_compaction.KEPT_LOG_BYTES
+    SmallKv.soon, log_compaction.RETAINED_LOG_BYTES, snapshots.BYTES_PER_TICK = map(int, sys.argv[1:4])
+    log_compaction.MAX_PINNED_LOG_BYTES = 16 * log_compaction.RETAINED_LOG_BYTES
     assert open_store.RocksKv is RocksKv, "what opens stores is elsewhere now"
     open_store.RocksKv, core.Settings = SmallKv, SmallSettings
     sys.exit(main(sys.argv[4:]))

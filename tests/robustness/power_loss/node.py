@@ -29,7 +29,7 @@ class SmallKv(RocksKv):
 
 
 if __name__ == "__main__":
-    SmallKv.soon, log_compaction.KEPT_LOG_BYTES = int(sys.argv[1]), int(sys.argv[2])
+    SmallKv.soon, log_compaction.RETAINED_LOG_BYTES = int(sys.argv[1]), int(sys.argv[2])
     assert open_store.RocksKv is RocksKv, "what opens stores is elsewhere now"
     open_store.RocksKv = SmallKv
     sys.exit(main(sys.argv[3:]))

@@ -141,7 +141,7 @@ def test_logs_have_the_name_of_their_node_in_front(three_nodes: LocalCluster) ->
     assert three_nodes.process is not None
     lines = three_nodes.process.errors.splitlines()
     assert {line[:5] for line in lines} == {f"{name} | " for name in three_nodes.names}
-    assert any("BecameLeader" in line for line in lines if line.startswith(three_nodes.leader()))
+    assert any("became leader" in line for line in lines if line.startswith(three_nodes.leader()))
 
 
 def test_a_second_cluster_on_the_same_directory_is_refused_and_its_nodes_are_ended(
