@@ -52,7 +52,7 @@ def status(*, current: bool = True) -> StatusResponse:
         last_index=900,
         committed_index=900,
         applied_index=880,
-        not_ready=["leader: follower in term 7, led by nobody"],
+        not_ready=["leader: follower in term 7, no leader"],
     )
     rows = [
         MemberStatus(member=N1, reachable=True, report=leads, lag=0),

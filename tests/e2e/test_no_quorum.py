@@ -43,7 +43,7 @@ def test_no_quorum(tmp_path: Path) -> None:
                 if name != left:
                     kill(cluster.pids[name])
             # Until then it hands on what it is asked, and does not know what becomes of that.
-            await asyncio.to_thread(until, lambda: "led by nobody" in readiness(ops), "it still believes in a leader")
+            await asyncio.to_thread(until, lambda: ", no leader" in readiness(ops), "it still believes in a leader")
             await asyncio.gather(refused(cluster.targets[place]), refused(cluster.urls[place]))
 
     asyncio.run(main())

@@ -56,16 +56,16 @@ def test_it_is_found_out_marked_and_replaced_and_nothing_is_lost(tmp_path: Path)
         process = old.launch()
         assert process.wait() == 1
         assert "is an older image of itself: it had term" in process.errors
-        assert "has forgotten what it promised, and is used no more. Next step: start this node again" in process.errors
+        assert "It can no longer be used. Next step: restart this node" in process.errors
         assert not any(line.startswith("ready ") for line in process.said), "it served nobody"
         assert "is an older image of itself" in (old.folder / "data" / "needs-repair").read_text()
-        assert any("refused a peer" in each.process.errors for each in others if each.process is not None)
+        assert any("rejected peer handshake" in each.process.errors for each in others if each.process is not None)
 
         # Alone it says what it waits for, and touches nothing: also those who forgot why it was refused do not hear it.
         for each in others:
             each.kill()
         old.launch()
-        until(lambda: "asks to be taken in anew" in readiness(old), "it does not say what it waits for")
+        until(lambda: "waiting to rejoin the cluster" in readiness(old), "it does not say what it waits for")
         assert "is an older image of itself" in readiness(old)
         assert httpx.get(f"{old.ops_url}/readyz").status_code == 503
         assert (old.folder / "data" / "needs-repair").exists()

@@ -3,7 +3,7 @@
 Modules:
     endpoint: The peer listener, which runs from before the node has joined.
     join: Bootstrapping a new cluster or joining an existing one.
-    manager: Keeps the transport in step with the membership and executes change requests.
+    manager: Keeps the transport in sync with the membership and executes change requests.
     discovery: Finds members whose addresses changed, through seed addresses.
     topology: Publishes the nodes and the leader to clients.
 

@@ -50,12 +50,12 @@ async def rediscover_members(
         for address, said in zip(seeds, answers, strict=True):
             if said is not None and said.begun and said.cluster != own.cluster:
                 conflict = (
-                    f"{address}, which this node was told of, is of cluster {said.cluster}, and this one of "
-                    f"{own.cluster}: whoever asks both finds other streams. Next step: end one of them, and start it "
-                    "on an empty --data-dir"
+                    f"seed address {address} belongs to cluster {said.cluster}, but this node belongs to cluster "
+                    f"{own.cluster}, so clients that use both see different streams. Next step: stop one of the two "
+                    "nodes and restart it with an empty --data-dir"
                 )
                 if conflict not in logged:
-                    log.error(conflict)
+                    log.error("seed address belongs to another cluster", extra={"fields": {"error": conflict}})
                     logged.add(conflict)
             if (
                 said is None

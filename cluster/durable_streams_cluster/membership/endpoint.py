@@ -20,7 +20,7 @@ from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusRe
 class PeerEndpoint:
     """Owner of the peer transport. It routes the transport's callbacks and RPCs to the joiner or the manager.
 
-    Until the manager exists, the transport has no cluster ID and rejects every stream, so only RPCs arrive.
+    Until the manager exists, the transport has no cluster ID and rejects every handshake, so only RPCs arrive.
 
     Args:
         stored: The node's identity at startup.
@@ -28,7 +28,7 @@ class PeerEndpoint:
         persist: Writes the identity file.
         rpc: Sends RPCs to peers.
         create_transport: Builds the transport.
-        manager: Resolved when the node has joined a cluster.
+        manager: Set when the node has joined a cluster.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class PeerEndpoint:
         handlers = Handlers(
             on_payload=self._on_payload,
             on_lost=self._on_lost,
-            on_connected=self._on_lost,  # What could not be sent while the stream was down must be sent again.
+            on_connected=self._on_lost,  # Payloads that were dropped while disconnected must be sent again.
             accept=self._check_peer,
             on_moved=self._on_moved,
             rpc=self,
@@ -77,11 +77,11 @@ class PeerEndpoint:
     @property
     def waits_for(self) -> str:
         """The reason why the node has not joined a cluster yet; empty once it has."""
-        return "" if self._manager.value is not None else self._joiner.waits_for or "it starts"
+        return "" if self._manager.value is not None else self._joiner.waits_for or "starting"
 
     @property
     def bootstrap_info(self) -> Said:
-        """The introduction that this node sends to others."""
+        """The bootstrap information that this node sends to others."""
         return said_of(self._joiner.stored)
 
     def introduced(self, said: Said) -> Said:
@@ -91,14 +91,14 @@ class PeerEndpoint:
     def report(self, cluster: str) -> NodeStatusResponse:
         """Return this node's status. Raises Unavailable unless it is a member of ``cluster``."""
         if self._manager.value is None:
-            raise Unavailable(f"this node is of no cluster yet: {self.waits_for}")
+            raise Unavailable(f"this node has not joined a cluster yet: {self.waits_for}")
         return self._manager.value.report(cluster)
 
     async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> MemberChangeResponse:
         """Execute a membership change, or forward it to the leader."""
         if self._manager.value is None:
             # Omit ``waits_for``: it quotes the last reply, so two waiting nodes would quote each other without end.
-            text = "this node is of no cluster yet; its /readyz says what it waits for"
+            text = "this node has not joined a cluster yet; see its /readyz for the reason"
             return MemberChangeResponse(result=MemberChangeResponse.NO_LEADER, message=text)
         return await self._manager.value.change(wish, cluster, forwarded=handed_on)
 

@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 RETRY_S = 0.5
 """Pause between two rounds of requests."""
 MAX_LOGGED = 64
-"""Number of distinct obstacles that are logged before any is logged again."""
+"""Number of distinct wait reasons that are remembered, so that each is logged only once."""
 
 Persist = Callable[[StoredIdentity], Awaitable[None]]
 """Writes the identity file durably."""
@@ -38,10 +38,10 @@ Persist = Callable[[StoredIdentity], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinResult:
-    """What a node knows at the moment it becomes a member.
+    """The outcome of a bootstrap or join.
 
     Attributes:
-        stored: Its identity, which now names the cluster.
+        stored: The node's identity, which now includes the cluster ID.
         address: The advertised address of its peer listener.
         members: The known peer addresses of the members, including its own.
         seeds: The peer addresses of other nodes that it was started with.
@@ -59,11 +59,11 @@ def said_of(stored: StoredIdentity) -> Said:
 
 
 class ClusterJoiner:
-    """Driver of the bootstrap and join protocols. Afterwards it only answers introductions.
+    """Driver of the bootstrap and join protocols. Afterwards it only answers bootstrap RPCs.
 
     Attributes:
         stored: The identity as last persisted.
-        waits_for: A readable description of the current obstacle, or an empty string.
+        waits_for: A readable description of what the node is waiting for, or an empty string.
     """
 
     def __init__(self, *, stored: StoredIdentity, persist: Persist, rpc: PeerRpc) -> None:
@@ -74,13 +74,13 @@ class ClusterJoiner:
         self._rpc = rpc
         self._bootstrap: Bootstrap | None = None
         self._added_by: Said | None = None
-        """The introduction of a member that lists this node in its cluster."""
+        """The bootstrap information of a member that lists this node in its cluster."""
         self._news = asyncio.Event()
         self._logged: set[str] = set()
 
     def introduced(self, said: Said) -> Said:
         """Receive another node's bootstrap information and return this node's."""
-        # Wake up only on news. Otherwise two nodes that wait for a third would trigger each other forever.
+        # Wake up only on new information. Otherwise two nodes that wait for a third would trigger each other forever.
         if self._bootstrap is not None and self._bootstrap.hear(said):
             self._news.set()
         elif said.cluster and any(self._is_self(each) for each in said.members):
@@ -122,7 +122,7 @@ class ClusterJoiner:
         self.stored = stored
         self.waits_for = ""
 
-    # ------------------------------------------------------------------------------------------------ beginning one
+    # ------------------------------------------------------------------------------------------------------ bootstrap
 
     async def _bootstrap_with(self, own: Member, initial: Mapping[NodeId, str]) -> None:
         bootstrap = self._bootstrap = Bootstrap(replace(own, rises=False), initial, self.stored.record)
@@ -140,7 +140,8 @@ class ClusterJoiner:
                     return
                 case JoinInstead(cluster, by):
                     self._note_obstacle(
-                        f"{by} is of cluster {cluster}, which has begun without this directory: asks to join"
+                        f"{by} belongs to cluster {cluster}, which was bootstrapped without this data directory; "
+                        "requesting to join"
                     )
                     if await self._ask_to_join(own, list(bootstrap.others.values()), cluster):
                         self._bootstrap = None
@@ -149,7 +150,7 @@ class ClusterJoiner:
                 case Disagree(text):
                     self._note_obstacle(text)
                 case waits:
-                    self._note_obstacle(f"waits for {', '.join(waits.whom)} to begin the cluster")
+                    self._note_obstacle(f"waiting for {', '.join(waits.whom)} to bootstrap the cluster")
             await asyncio.gather(*(self._introduce(bootstrap, *peer) for peer in bootstrap.others.items()))
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._news.wait(), RETRY_S)
@@ -160,7 +161,7 @@ class ClusterJoiner:
             if said.node == node:
                 bootstrap.hear(said)
 
-    # ------------------------------------------------------------------------------------------------ joining one
+    # ----------------------------------------------------------------------------------------------------------- join
 
     async def _join(self, own: Member, addresses: Sequence[str], cluster: str) -> None:
         """Retry until one of ``addresses`` adds this node, or a member reports that an operator has added it."""
@@ -180,30 +181,30 @@ class ClusterJoiner:
                 reply = await self._rpc.change(address, Join(replace(own, voter=False)), cluster)
                 members = members_from_wire(reply.members)
             except (ConnectionError, ValueError) as error:
-                self._note_obstacle(f"cannot join by {error}")
+                self._note_obstacle(f"cannot join via {error}")
                 continue
             if reply.result != MemberChangeResponse.DONE:
-                self._note_obstacle(f"cannot join by {address}: {reply.message}")
+                self._note_obstacle(f"cannot join via {address}: {reply.message}")
                 continue
             await self._joined(reply.cluster, members)
             return True
         return False
 
     async def _joined(self, cluster: str, members: tuple[Member, ...]) -> None:
-        # One of the first members is told nothing by the log of what this directory has on record.
+        # The log does not contain the founding membership, so a founding member must keep its persisted copy.
         first = self.stored.record if cluster == cluster_of(self.stored.record) else ()
         await self._set(record=first, begun=True, cluster=cluster, members=members)
         self._members = {each.node: each.address for each in members}
-        log.info("a member of cluster %s now: learns what it holds", cluster)
+        log.info("joined cluster", extra={"fields": {"cluster": cluster}})
 
     def _is_self(self, member: Member) -> bool:
         return (member.node, member.incarnation) == (self.stored.node, self.stored.incarnation)
 
     def _note_obstacle(self, text: str) -> None:
-        """Record the current obstacle. Log each one only once, because several may alternate."""
+        """Record the current wait reason. Log each reason only once, because several may alternate."""
         if text not in self._logged:
             if len(self._logged) >= MAX_LOGGED:
                 self._logged.clear()
             self._logged.add(text)
-            log.info("%s", text)
+            log.info("waiting to bootstrap or join a cluster", extra={"fields": {"reason": text}})
         self.waits_for = text

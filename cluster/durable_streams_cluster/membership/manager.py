@@ -1,4 +1,4 @@
-"""Keep the peer transport in step with the membership, and execute membership change requests."""
+"""Keep the peer transport in sync with the membership, and execute membership change requests."""
 
 import asyncio
 import logging
@@ -25,14 +25,14 @@ log = logging.getLogger(__name__)
 
 CHANGE_TIMEOUT_S = 15.0
 NEXT_STEPS: Mapping[Objection, str] = {
-    Objection.IN_FLIGHT: "ask again when that is done",
-    Objection.NAME: "end that one first (from another address its place is free after half a minute, or as soon as "
-    "it is removed), or choose another name",
-    Objection.FULL: "remove one first",
-    Objection.UNKNOWN: "see who belongs to the cluster",
-    Objection.LAST: "add a voter first; to give the cluster up, end its node",
-    Objection.BEHIND: "see how far it is behind, and ask again when that is little",
-    Objection.QUORUM: "start those first that are down, and remove what is lost for good",
+    Objection.IN_FLIGHT: "retry when that change has finished",
+    Objection.NAME: "stop that member first, or choose another name. A node at a different address can take over the "
+    "name after 30 seconds, or as soon as the member is removed",
+    Objection.FULL: "remove a member first",
+    Objection.UNKNOWN: "list the members with durable-streams admin status",
+    Objection.LAST: "add a voter first; to shut down the cluster, stop its node",
+    Objection.BEHIND: "check its lag with durable-streams admin status, and retry when the lag is small",
+    Objection.QUORUM: "start the voters that are down, and remove those that are permanently lost",
 }
 """Advice for the operator, for rejections whose reason does not already give it."""
 
@@ -141,7 +141,7 @@ class MembershipManager:
         which case this node has to roll the entry back.
         """
         if peer.incarnation in self._driver.status().removed_instances:
-            return Refused(Reason.REMOVED, f"{peer.node} was removed from the cluster, with its data directory")
+            return Refused(Reason.REMOVED, f"{peer.node} and its data directory were removed from the cluster")
         if peer.begun is None:
             return None
         rollback = self._driver.check_peer(
@@ -158,7 +158,7 @@ class MembershipManager:
 
         The process marks the directory as corrupt when it exits. The next start rejoins the cluster.
         """
-        self._driver.fail(CorruptData(f"{peer} says: {reason}. It has forgotten what it promised, and is used no more"))
+        self._driver.fail(CorruptData(f"{peer} reports a stale data directory: {reason}. It can no longer be used"))
 
     def on_removed(self, peer: NodeId) -> None:
         """Record that ``peer`` has applied this node's removal, which may not be in the local log yet."""
@@ -221,7 +221,7 @@ class MembershipManager:
             try:
                 await self._persist(written)
             except StorageError as error:  # Not fatal: the addresses are also available from other sources.
-                log.warning("%s", error)
+                log.warning("failed to persist peer addresses", extra={"fields": {"error": str(error)}})
 
     def _peers(self, addresses: Mapping[NodeId, str]) -> dict[NodeId, Address]:
         return {node: parse_address(text) for node, text in addresses.items() if node != self._stored.node}
@@ -231,14 +231,16 @@ class MembershipManager:
     def report(self, cluster: str) -> NodeStatusResponse:
         """Return this node's status. Raises Unavailable if it belongs to another cluster."""
         if cluster != self._stored.cluster:
-            raise Unavailable(f"this is a node of cluster {self._stored.cluster}")
+            raise Unavailable(f"this node belongs to cluster {self._stored.cluster}")
         return self._local_status()
 
     async def change(self, request: Asked, cluster: str, *, forwarded: bool) -> MemberChangeResponse:
         """Execute a membership change on the leader, or forward it there unless it has already been forwarded."""
         own = self._stored.cluster
         if cluster not in ("", own):
-            text = f"this is cluster {own}, and not {cluster}. A node of that one joins on an empty --data-dir"
+            text = (
+                f"this is cluster {own}, not {cluster}. A node from another cluster needs an empty --data-dir to join"
+            )
             return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message=text)
         if self._driver.status().is_leader and request == Remove(self._stored.node):
             # Peers disconnect a removed node, so a leader that removes itself would never learn of the commit.
@@ -248,20 +250,20 @@ class MembershipManager:
             return await (self._transfer(request) if isinstance(request, Transfer) else self._propose(request))
         leader = status.membership.member(status.leader) if status.leader is not None else None
         if leader is None or forwarded:
-            text = status.removal_notice or "no leader is known here: ask again in a moment"
+            text = status.removal_notice or "no leader is known; retry shortly"
             return self._reply(MemberChangeResponse.NO_LEADER, text)
         try:
             return await self._rpc.change(leader.address, request, own, handed_on=True)
         except ConnectionError as error:
-            return self._reply(MemberChangeResponse.UNKNOWN, f"{leader.node} leads, and does not answer: {error}")
+            return self._reply(MemberChangeResponse.UNKNOWN, f"no response from leader {leader.node}: {error}")
 
     async def _transfer(self, to: Transfer) -> MemberChangeResponse:
         if to == str(self._stored.node):
-            return self._reply(MemberChangeResponse.DONE, f"{to} leads already")
+            return self._reply(MemberChangeResponse.DONE, f"{to} is already the leader")
         if await self._driver.transfer_leadership(NodeId(to) if to else None):
             return self._reply(MemberChangeResponse.DONE, "")
-        failure = f"{to} does not take over" if to else "nobody takes over"
-        advice = "it has to be a voter that answers and has caught up. Next step: see how far each is behind"
+        failure = f"leadership transfer to {to} failed" if to else "leadership transfer failed"
+        advice = "the transferee must be a reachable voter that has caught up. Next step: check the lag of each member"
         return self._reply(MemberChangeResponse.REJECTED, f"{failure}: {advice}")
 
     async def _propose(self, change: Wish) -> MemberChangeResponse:
@@ -271,12 +273,13 @@ class MembershipManager:
             async with asyncio.timeout(CHANGE_TIMEOUT_S):
                 result = await asyncio.shield(outcome)
         except TimeoutError:
-            return self._reply(MemberChangeResponse.UNKNOWN, "it takes long, and may yet happen")
+            return self._reply(MemberChangeResponse.UNKNOWN, "timed out; the change may still be applied")
         if isinstance(result, Membership):
-            log.info("membership changed: %s", change)
+            fields = {"change": type(change).__name__, "members": ",".join(result.nodes)}
+            log.info("membership changed", extra={"fields": {**fields, "voters": ",".join(result.voters)}})
             return self._reply(MemberChangeResponse.DONE, "", result)
         if result is None:
-            return self._reply(MemberChangeResponse.UNKNOWN, "the leader lost its lead: it may yet happen")
+            return self._reply(MemberChangeResponse.UNKNOWN, "leadership was lost; the change may still be applied")
         if result is Objection.NOT_LEADER:
             return self._reply(MemberChangeResponse.NO_LEADER, result.value)
         step = NEXT_STEPS.get(result)

@@ -12,7 +12,7 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 LOOK_S = 2.0
-"""How often it is looked who has come or gone: of connections nothing is told here."""
+"""Polling interval for peers that connect or disconnect, because the transport does not report those events."""
 NEWS = (BecameLeader, LeaderChanged, MembershipChanged, SteppedDown)
 
 
@@ -43,7 +43,7 @@ class TopologyPublisher:
         driver.subscribe(self._watch)
 
     def now(self) -> pb.TopologyResponse:
-        """See streams.proto."""
+        """Return this node's current view of the cluster."""
         status = self._driver.status()
         known = {**self._peer_client_addresses(), self._stored.node: self._client_address}
         nodes = [pb.Node(name=node, target=known[node]) for node in status.membership.nodes if node in known]
@@ -52,19 +52,19 @@ class TopologyPublisher:
         )
 
     async def follow(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
-        """Tell it, and again whenever it changes. Raises ShuttingDown: this node goes away."""
+        """Send the topology now and after every change. Raises ShuttingDown after :meth:`end`."""
         told: pb.TopologyResponse | None = None
         while not self._ended:
             found = self.now()
             if found != told:
                 await send(found)
                 told = found
-                continue  # It may have changed meanwhile.
+                continue  # The topology may have changed during the send.
             await self._news()
-        raise ShuttingDown("this node is shutting down: ask another one")
+        raise ShuttingDown("this node is shutting down; retry on another node")
 
     def end(self) -> None:
-        """Nobody is told any more."""
+        """End all watches."""
         self._ended = True
         self._wake()
 

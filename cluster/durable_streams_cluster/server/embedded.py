@@ -36,24 +36,24 @@ TAKEN = (
     *("node", "auth-file", "allow-unauthenticated", "traces"),
     *(setting.key for setting in SETTINGS if setting.group == "limits"),
 )
-"""Settings that an embedded node has; others are of listeners, of a cluster or of a process."""
+"""The settings that an embedded node accepts. The others configure listeners, a cluster or a process."""
 NO_LISTENER = "127.0.0.1:0"
 FAILURE_GRACE_S = 1.0
 """Time for live reads to end by themselves after a failure."""
 
 
 class EmbeddedNode:
-    """One node, alone in its cluster, in this process and on the event loop that enters it.
+    """A single-node cluster that runs in this process, on the event loop that enters it.
 
     ::
 
         node = EmbeddedNode("./data")
-        app.mount("/streams", node.asgi)  # answers 503 until the node runs
-        async with node:  # in the application's lifespan, say
+        app.mount("/streams", node.asgi)  # Responds with 503 until the node is running.
+        async with node:  # For example, in the application's lifespan.
             ...
 
-    It can be entered again once it was left. Leaving it drains: live reads end with a control event, what is in flight
-    is finished, the store is closed.
+    Leaving the context drains the node: live reads end with a control event, requests in flight finish, and the store
+    is closed. The node can then be entered again.
     """
 
     def __init__(
@@ -64,20 +64,22 @@ class EmbeddedNode:
         public_url: str | None = None,
         **settings: object,
     ) -> None:
-        """A node that is not started yet.
+        """Configure a node without starting it.
 
         Args:
-            data_dir: Where streams are stored, by one process at a time; None: in memory, and all is lost at the end.
-            grpc: ``HOST:PORT`` to listen at for the client SDK and ``durable-streams admin``; port 0: any that is free.
-                None: there is no such listener.
-            public_url: What clients reach the mounted application by, if requests do not tell: scheme, host and path.
-            settings: Limits, by their names in the configuration (``max_append_bytes="16MiB"``,
-                ``sse_lifetime="30s"``), ``node`` (the name), ``auth_file`` where the program does not look itself at
-                who asks, ``allow_unauthenticated`` for a ``grpc`` that other machines reach, and ``traces``, for
-                writes to be spans below those of the program.
+            data_dir: The data directory, which only one process may use at a time. If None, streams are kept in memory
+                and lost when the node stops.
+            grpc: The ``HOST:PORT`` to listen on for the client SDK and ``durable-streams admin``. Port 0 selects a free
+                port. If None, there is no gRPC listener.
+            public_url: The URL (scheme, host and path) at which clients reach the mounted application. Set it if the
+                URL cannot be derived from requests.
+            settings: Any limit, by its configuration name (``max_append_bytes="16MiB"``, ``sse_lifetime="30s"``). Also
+                ``node`` (the node name), ``auth_file`` (if the application does not authenticate requests itself),
+                ``allow_unauthenticated`` (for a ``grpc`` address that other machines can reach) and ``traces`` (to
+                record writes as child spans of the application's spans).
 
         Raises:
-            ConfigError: a setting is unknown, or wrong.
+            ConfigError: A setting is unknown or invalid.
         """
         given: dict[str, object] = {"public-url": public_url or "", "grpc": grpc or NO_LISTENER, **_keys(settings)}
         given |= {"in-memory": True} if data_dir is None else {"data-dir": os.fspath(data_dir)}
@@ -88,44 +90,47 @@ class EmbeddedNode:
         self._run: _Run | None = None
         self._entered = False
         self.failed = asyncio.Event()
-        """Set when the node cannot go on (:attr:`failure` says why): requests get 503, and leaving it raises that. Each
-        start has an event of its own."""
+        """Set when the node fails; :attr:`failure` holds the error.
+
+        Requests then get 503, and leaving the context raises the error. Each start creates a new event.
+        """
 
     @property
     def asgi(self) -> Callable[[Any, Any, Any], Awaitable[None]]:
-        """The ASGI application, always the same one: 503 before the start, after the end and after a failure."""
+        """The ASGI application. It is the same object across restarts, and responds 503 unless the node is running."""
         return self._mount
 
     @property
     def target(self) -> str | None:
-        """``HOST:PORT`` of the listener for gRPC, what ``durable_streams_client.Client`` takes; None: there is none."""
+        """The ``HOST:PORT`` of the gRPC listener, for ``durable_streams_client.Client``. None if not listening."""
         return self._run.target if self._run is not None else None
 
     @property
     def failure(self) -> BaseException | None:
-        """What made the node that runs unable to go on."""
+        """The error that made the running node fail, or None."""
         return self._run.failure if self._run is not None else None
 
     def drain(self) -> None:
-        """End live reads with a control event, and new ones after their first answer; other requests go on.
+        """End live reads with a control event, and end new ones after their first response. Other requests continue.
 
-        For a server that waits for open responses before it ends the application, and so before this node is left.
+        Call this if the ASGI server waits for open responses before it shuts down the application, and with it this
+        node.
         """
         if self._run is not None:
             self._run.drain()
 
     async def __aenter__(self) -> Self:
-        """Start.
+        """Start the node.
 
         Raises:
-            DataDirLocked: another process, or another node of this one, has the data directory.
-            ConfigError: the directory is of a cluster of several; the auth-file is wrong; or the address for gRPC
-                cannot be had.
-            StorageError: the store cannot be opened.
-            RuntimeError: the node runs already.
+            DataDirLocked: Another process, or another node in this process, is using the data directory.
+            ConfigError: The directory belongs to a multi-node cluster, the auth file is invalid, or the gRPC address is
+                unavailable.
+            StorageError: The store cannot be opened.
+            RuntimeError: The node is already running.
         """
         if self._entered:
-            raise RuntimeError("this node runs already")
+            raise RuntimeError("this node is already running")
         self._entered = True
         try:
             security = Security(self._config.auth_file, None, clock=SystemClock())
@@ -147,11 +152,11 @@ class EmbeddedNode:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Drain and stop, in bounded time.
+        """Drain and stop the node, in bounded time.
 
         Raises:
-            DiskHangs: the store could not be closed, and its threads hold the process: only ``os._exit`` ends it.
-            StorageError: what made the node fail, unless something else is raised already.
+            DiskHangs: The store could not be closed. Its threads keep the process alive, so only ``os._exit`` ends it.
+            StorageError: The error that made the node fail, unless another exception is already propagating.
         """
         run = self._run
         if run is None:
@@ -172,11 +177,11 @@ class EmbeddedNode:
             opened = await asyncio.shield(opens)
         except DataDirLocked as locked:
             raise DataDirLocked(
-                f"{locked}. An embedded node has its directory for itself. Next step: run one worker process; or one "
-                "node beside them (durable-streams serve), which all workers use"
+                f"{locked}. An embedded node needs exclusive use of its data directory. Next step: run a single worker "
+                "process, or run a separate node (durable-streams serve) that all workers use"
             ) from None
         except asyncio.CancelledError:
-            # The thread goes on: what it opens must not stay open, or the next start finds the directory locked.
+            # The thread keeps running. Close the store that it opens, or the next start finds the directory locked.
             await asyncio.wait({opens})
             if opens.exception() is None:
                 await asyncio.to_thread(opens.result().kv.close)
@@ -221,7 +226,7 @@ class _Run:
         admin = AdminService(
             backend=self._services.map(lambda services: services.admin_backend),
             peers=None,
-            standalone_reason="this node is part of another program, and stays alone",
+            standalone_reason="an embedded node cannot have peers",
             diagnostics={},
         )
         self._grpc = build_grpc_server(
@@ -288,7 +293,7 @@ class _Run:
 
     def _on_fatal(self, failure: BaseException) -> None:
         self._failed.set()
-        self._mount.refuse(Unavailable(f"the node of this program has failed: {failure}"))
+        self._mount.refuse(Unavailable(f"the embedded node has failed: {failure}"))
         self.drain()
         self._tasks.append(asyncio.create_task(self._abort_requests(), name="abort"))
 
@@ -300,13 +305,15 @@ class _Run:
 
 
 def _keys(settings: Mapping[str, object]) -> dict[str, object]:
-    """Arguments by setting. Raises ConfigError."""
+    """Convert keyword arguments to setting keys. Raises ConfigError for an unknown or unsupported setting."""
     found = {}
     for name, value in settings.items():
         key = name.replace("_", "-")
         if key not in BY_KEY:
             unknown_key(key, "EmbeddedNode", TAKEN)
         if key not in TAKEN:
-            raise ConfigError(f"EmbeddedNode: {name} is of durable-streams serve; here are {', '.join(TAKEN)}")
+            raise ConfigError(
+                f"EmbeddedNode: {name} applies only to durable-streams serve; supported settings: {', '.join(TAKEN)}"
+            )
         found[key] = os.fspath(value) if isinstance(value, os.PathLike) else value
     return found

@@ -39,20 +39,22 @@ from durable_streams_cluster.telemetry.tracing import traces
 
 log = logging.getLogger(__name__)
 
-LOOK_S = 1.0
-"""How often the cluster is asked whether it answers."""
-PATIENCE_S = 3.0
-"""How long it may take. A cluster that elects a leader takes less."""
-UNSERVED_S = 10.0
-"""A start that waits so long for a node says what it takes, in the log."""
+PROBE_INTERVAL_S = 1.0
+"""Interval between cluster health probes."""
+PROBE_TIMEOUT_S = 3.0
+"""Timeout of one probe. A leader election takes less time."""
+SLOW_START_S = 10.0
+"""A start that has waited this long for the cluster logs a warning with the reason."""
 
 CANCEL_S = 1.0
 """Time for background tasks to end after they are cancelled."""
 TOKEN_S = 3600.0
-"""For so long one of its own tokens holds."""
-LAST_S = 3.0
-"""So long before the time to drain is up, what still waits for the cluster is told so. Cut off without an answer, who
-appends would do it again."""
+"""Lifetime of the tokens that the gateway signs for itself."""
+FINAL_REPLY_S = 3.0
+"""Requests that still wait for the cluster this long before the drain deadline receive an error.
+
+If its connection closed without a response, a client might repeat an append that was already stored.
+"""
 
 
 async def run_gateway(
@@ -61,13 +63,13 @@ async def run_gateway(
     """Run a gateway until ``stopping`` is set, then drain it.
 
     Args:
-        config: Everything it is told.
-        stopping: Set by a signal.
-        on_ready: Called once, with the real addresses, when requests are answered.
-        shares_port: Other processes listen at the same address.
+        config: The gateway's configuration.
+        stopping: Set by a signal handler.
+        on_ready: Called once, with the bound addresses, when the gateway serves requests.
+        shares_port: Whether other worker processes listen on the same address.
 
     Raises:
-        ConfigError: an address is in use; or a file of the settings cannot be used.
+        ConfigError: An address is in use, or a configured file is invalid.
     """
     clock = SystemClock()
     security = Security(config.auth_file, config.tls, clock=clock)
@@ -91,7 +93,7 @@ async def run_gateway(
 
 
 def _to_nodes(config: GatewayConfig) -> Tls | None:
-    """How the nodes are spoken with: to those that ask for a certificate, this gateway shows the one it has."""
+    """Return the TLS settings for connections to nodes. The gateway's certificate is also its client certificate."""
     if config.target_ca is None:
         return None
     own = config.tls
@@ -99,10 +101,10 @@ def _to_nodes(config: GatewayConfig) -> Tls | None:
 
 
 def _renewing(transport: GrpcTransport) -> Reloader:
-    """Takes over what changes of these files; what is wrong with them is said once."""
+    """Return a reloader for the transport's TLS files. It logs a persistent error only once."""
     said = ""
 
-    async def look() -> None:
+    async def reload() -> None:
         nonlocal said
         problem = ""
         try:
@@ -110,14 +112,17 @@ def _renewing(transport: GrpcTransport) -> Reloader:
         except OSError as error:
             problem = f"{error.strerror or error}{f': {error.filename}' if error.filename else ''}"
         if problem and problem != said:
-            log.error("target-ca: %s; what was there before goes on to count", problem)
+            log.error("failed to reload target-ca; keeping the previous files", extra={"fields": {"error": problem}})
         said = problem
 
-    return look
+    return reload
 
 
 class OwnToken:
-    """Who this gateway is to nodes with the same auth-file: signed by itself, and again before it ends."""
+    """Provider of the gateway's own token, for nodes that share its auth file.
+
+    The gateway signs a new token when half of the lifetime has passed or the signing key changes.
+    """
 
     def __init__(self, security: Security, clock: Clock) -> None:
         self._security = security
@@ -127,7 +132,7 @@ class OwnToken:
         self._since_ms = 0
 
     def __call__(self) -> str:
-        """The one that holds now. When the file has no key any more, that is the last one."""
+        """Return the current token. If the auth file no longer has a signing key, return the last token."""
         key, now_ms = self._security.signing_key, self._clock.steady_ms()
         if key is not None and (key != self._key or now_ms - self._since_ms > TOKEN_S * 1000 / 2):
             self._token = tokens.mint(key, allow=["all:*", "all:__ds/"], subject="gateway", ttl_s=TOKEN_S)
@@ -147,7 +152,7 @@ class Gateway:
         clock: Clock,
         shares_port: bool = False,
     ) -> None:
-        """``transport`` is closed at the end."""
+        """Build the gateway. It takes ownership of ``transport`` and closes it in :meth:`stop`."""
         limits = config.limits
         self._config = config
         self._transport = transport
@@ -200,31 +205,31 @@ class Gateway:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self, on_ready: Callable[[Addresses], None]) -> None:
-        """Listen, and call back when the cluster answers; until then requests are told that it does not."""
+        """Start the listeners and call ``on_ready`` once the cluster responds. Until then, requests get 503."""
         await self.ops.start()
         await self.http.start()
-        self._tasks.append(asyncio.create_task(self._reach.run(), name="reach"))
+        self._tasks.append(asyncio.create_task(self._reach.run(), name="cluster-probe"))
         self._tasks.append(
             asyncio.create_task(self._security.watch(reloaders=[_renewing(self._transport)]), name="security")
         )
-        self._tasks.append(asyncio.create_task(self._words.run(self._features.deliver), name="words"))
+        self._tasks.append(asyncio.create_task(self._words.run(self._features.deliver), name="broadcast"))
         self._tasks += [asyncio.create_task(task(), name=task.__qualname__) for task in self._features.tasks]
         try:
-            async with asyncio.timeout(UNSERVED_S):
+            async with asyncio.timeout(SLOW_START_S):
                 await self._reach.found.wait()
         except TimeoutError:
-            log.warning("nothing is served yet: %s", self._reach.check()[1])
+            log.warning("not serving requests yet", extra={"fields": {"reason": self._reach.check()[1]}})
             await self._reach.found.wait()
         http, ops = (Address(server.host, server.port) for server in (self.http, self.ops))
         on_ready(Addresses(http=http, ops=ops))
 
     async def stop(self) -> None:
-        """Not ready; live reads end with a control event; what is in flight is finished; then all is closed."""
+        """Report not ready, end live reads with a control event, finish requests in flight, and close everything."""
         self._readiness.draining = True
         limit_s = self._config.limits.drain_timeout_s
-        answers_s = max(limit_s - LAST_S, limit_s / 2)
+        answers_s = max(limit_s - FINAL_REPLY_S, limit_s / 2)
         draining = asyncio.ensure_future(self.http.drain(limit_s))
-        await asyncio.sleep(0)  # As ``NodeServices.drain``: the port is closed before live reads end.
+        await asyncio.sleep(0)  # Close the port before ending live reads; see ``NodeServices.drain``.
         self.app.drain()
         await asyncio.wait([draining, asyncio.ensure_future(self._features.drain(answers_s))], timeout=answers_s)
         for task in self._tasks:
@@ -247,43 +252,43 @@ class _Seen:
 
 
 class Reach:
-    """Whether the cluster answers. A gateway that nobody writes through would not know."""
+    """A periodic check that the cluster is reachable. Without it, an idle gateway would not notice an outage."""
 
     def __init__(self, transport: Transport, target: str) -> None:
-        """``target``: what was dialed, for people."""
+        """Create the probe. ``target`` lists the dialed addresses, for messages."""
         self._transport = transport
         self._target = target
-        self._seen = _Seen(False, f"no node has answered yet; asked: {target}")
+        self._seen = _Seen(False, f"no node has responded yet (target: {target})")
         self.found = asyncio.Event()
-        """It answered once."""
+        """Set after the first successful probe."""
 
     def check(self) -> tuple[bool, str]:
-        """See ``health.Check``."""
+        """Return whether the last probe succeeded, and an explanation. This is a readiness check."""
         return self._seen.reached, self._seen.words
 
     async def run(self) -> None:
-        """Reloader, again and again."""
+        """Probe the cluster periodically until cancelled."""
         while True:
             await self.look()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(PROBE_INTERVAL_S)
 
     async def look(self) -> None:
-        """Ask for what only a cluster with a leader answers."""
+        """Probe once by listing streams, which succeeds only if the cluster has a leader."""
         try:
-            await self._transport.list_streams("", "", 1, PATIENCE_S)
+            await self._transport.list_streams("", "", 1, PROBE_TIMEOUT_S)
         except (PermissionDeniedError, OverloadedError):
-            pass  # It answers: this token may do other things, or it has much to do.
+            pass  # The cluster responded. The token may have other scopes, or the cluster is only busy.
         except AuthenticationError as error:
-            words = "the cluster does not take this gateway's token (DURABLE_STREAMS_TOKEN, or the auth-file)"
+            words = "the cluster rejected this gateway's token (DURABLE_STREAMS_TOKEN, or the auth-file)"
             self._seen = _Seen(False, f"{words}: {error}")
             return
         except DurableStreamError as error:
-            advice = "start a node there (durable-streams serve), or give --target its --grpc address"
+            advice = "start a node there (durable-streams serve), or set --target to a node's --grpc address"
             self._seen = _Seen(False, f"{error}. Next step: {advice}")
             return
-        except Exception as error:  # This goes on for as long as the gateway.
-            log.exception("the cluster could not be looked at")
-            self._seen = _Seen(False, f"this gateway failed: {error}")
+        except Exception as error:  # The probe must keep running for the lifetime of the gateway.
+            log.exception("cluster probe failed unexpectedly")
+            self._seen = _Seen(False, f"internal error: {error}")
             return
-        self._seen = _Seen(True, f"answers at {self._target}")
+        self._seen = _Seen(True, f"reachable at {self._target}")
         self.found.set()

@@ -41,8 +41,8 @@ from durable_streams_cluster.transport.rpc_client import PeerRpcClient
 log = logging.getLogger(__name__)
 
 RESTART_HINT = (
-    "Next step: start this node again, and the others give it everything; put no copy of a data directory back while "
-    "others of its cluster have gone on"
+    "Next step: restart this node, and it will copy all data from the other members. Never restore a copy of a data "
+    "directory while the rest of its cluster has moved on"
 )
 """Advice for a member that detects corruption while it runs. The store's own advice is for a single node."""
 
@@ -85,7 +85,7 @@ async def open_node(config: Config, security: Security) -> "Node":
         previous = await asyncio.to_thread(open_store.note_damage, config, damage)
         if previous is None:
             raise
-        log.critical("this node needs repair: %s", damage.finding)
+        log.critical("store is corrupt and needs repair", extra={"fields": {"error": damage.finding}})
         await asyncio.to_thread(open_store.check_repair, config, previous, damage)
         return Node(
             config=config,
@@ -100,14 +100,14 @@ async def open_node(config: Config, security: Security) -> "Node":
 class Node:
     """The listeners and the lifecycle of a node.
 
-    The ops, gRPC and peer listeners are built here and answer before the node has joined a cluster. Everything else is
+    The ops, gRPC and peer listeners are built here and respond before the node has joined a cluster. Everything else is
     in ``NodeServices``, which they reach through one ``Deferred``.
 
     Args:
         config: The node's configuration.
         security: Its authenticator and certificates.
         stored: Its identity.
-        file: Persists the identity. If None, the node has no peer listener and stays alone.
+        file: Persists the identity. If None, the node has no peer listener and cannot have peers.
         store: The open store, or a description of a corrupt one. A corrupt store is replaced with an empty one after
             the node has rejoined its previous cluster under its previous name.
     """
@@ -140,7 +140,7 @@ class Node:
         admin = AdminService(
             backend=self._services.map(lambda services: services.admin_backend),
             peers=self._peers,
-            standalone_reason="this node keeps nothing on disk (--in-memory), and stays alone",
+            standalone_reason="an in-memory node (--in-memory) cannot have peers",
             diagnostics={
                 "settings.toml": config.to_toml,
                 "ready.txt": lambda: shown(self._readiness.checks),
@@ -256,10 +256,8 @@ class Node:
         founders = [address for node, address in initial.items() if node != previous.node]
         seeds = list(dict.fromkeys([*founders, *join, *(address for _, address in previous.others)]))
         log.warning(
-            "asks %s to take this node into cluster %s anew; until one does, the unusable store is not touched. %s",
-            ", ".join(seeds),
-            previous.cluster,
-            QUORUM_LOSS_HINT,
+            "requesting to rejoin the cluster; the corrupt store is left untouched until then",
+            extra={"fields": {"cluster": previous.cluster, "seeds": ",".join(seeds), "hint": QUORUM_LOSS_HINT}},
         )
         directory = Path(self._config.data_dir)
         lock = await asyncio.to_thread(DataDir.hold, directory)
@@ -268,7 +266,10 @@ class Node:
             quarantined = await asyncio.to_thread(quarantine.set_aside, directory)
         finally:
             lock.close()
-        log.warning("the damaged store is in %s; it may be removed once this node is a voter again", quarantined)
+        log.warning(
+            "quarantined the corrupt store; it can be deleted once this node is a voter again",
+            extra={"fields": {"path": str(quarantined)}},
+        )
         return joined
 
     async def _create_store(self) -> Kv:
@@ -315,9 +316,9 @@ class Node:
     def _check_cluster(self) -> tuple[bool, str]:
         services = self._services.value
         if services is None:
-            waits_for = self._peers.waits_for if self._peers is not None else "it starts"
+            waits_for = self._peers.waits_for if self._peers is not None else "starting"
             if isinstance(self._store, open_store.CorruptStore):
-                text = f"asks to be taken in anew ({waits_for}), for its store cannot be used: {self._store.reason}"
+                text = f"waiting to rejoin the cluster ({waits_for}) because the store is corrupt: {self._store.reason}"
                 return False, f"{text}. {QUORUM_LOSS_HINT}"
             return False, waits_for
         conflict = services.membership.cluster_conflict if services.membership is not None else ""

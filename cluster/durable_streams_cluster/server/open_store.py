@@ -1,4 +1,4 @@
-"""Opening a data directory: who it is, whether its store can be used, and what becomes of one that cannot."""
+"""Open a data directory, validate its identity against its store, and handle a corrupt store."""
 
 import logging
 from dataclasses import replace
@@ -30,21 +30,22 @@ class CorruptStore(NamedTuple):
 
 
 class Opened(NamedTuple):
-    """A directory that this process holds."""
+    """An open data directory, locked by this process."""
 
     config: Config
-    """With limits that fit its disk."""
+    """The configuration, with its limits adjusted to the size of the disk."""
     stored: StoredIdentity
     file: IdentityFile
     kv: RocksKv
 
 
 def open_directory(config: Config) -> Opened:
-    """Open the store, and find out whose it is.
+    """Open the store and load its identity.
 
     Raises:
-        DataDirLocked, StorageError: it cannot be opened.
-        ConfigError, CorruptData: as of :func:`identity`; CorruptData, too, if its store is damaged, or marked as that.
+        DataDirLocked, StorageError: The store cannot be opened.
+        ConfigError: See :func:`identity`.
+        CorruptData: The store is corrupt, is marked as corrupt, or does not match the identity file.
     """
     place = Path(config.data_dir)
     file = IdentityFile(place)
@@ -58,11 +59,11 @@ def open_directory(config: Config) -> Opened:
 
 
 def open_alone(config: Config) -> Opened:
-    """The same for a node that nobody else can reach: of a cluster of its own, which a new directory begins here.
+    """Open the data directory of a node without peers. A new directory bootstraps a single-node cluster.
 
     Raises:
-        ConfigError: there are others in its cluster, too.
-        DataDirLocked, StorageError, CorruptData: as of :func:`open_directory`.
+        ConfigError: The directory belongs to a cluster with other members.
+        DataDirLocked, StorageError, CorruptData: See :func:`open_directory`.
     """
     opened = open_directory(config)
     try:
@@ -80,23 +81,23 @@ def open_alone(config: Config) -> Opened:
 def _check_alone(config: Config, kv: Kv, stored: StoredIdentity) -> None:
     membership = StreamStore(kv).membership() or stored.first_membership
     if membership.nodes != (stored.node,):
-        names = ", ".join(membership.nodes) or "it has not learned which"
+        names = ", ".join(membership.nodes) or "members not known yet"
         raise ConfigError(
-            f"{config.data_dir} is of a node of a cluster of several ({names}), and an embedded node is alone. "
-            "Next step: run it with durable-streams serve; or name an empty directory"
+            f"{config.data_dir} belongs to a multi-node cluster ({names}), but an embedded node cannot have peers. "
+            "Next step: run it with durable-streams serve, or use an empty directory"
         )
 
 
 def note_damage(config: Config, damage: CorruptData, *, others: bool = False) -> StoredIdentity | None:
-    """Mark the store of a member of several: it is used no more, also if nothing can be done about that yet.
+    """Mark a cluster member's store as corrupt, so that it is never used again, even if repair must wait.
 
     Args:
-        config: Everything the node is told.
-        damage: What was found, at the start or while it ran.
-        others: Whether it has met others, which an image from before they came does not know of.
+        config: The node's configuration.
+        damage: The corruption, detected at startup or while running.
+        others: Whether the running node has peers. A stale data directory may predate them and list none.
 
     Returns:
-        Who it was; None: it is not marked, for there is nobody to get its streams from.
+        The directory's identity, or None if the store is not marked because there are no peers to restore it from.
     """
     place = Path(config.data_dir)
     former = IdentityFile(place).read_own(config.node)
@@ -108,29 +109,29 @@ def note_damage(config: Config, damage: CorruptData, *, others: bool = False) ->
 
 
 def check_repair(config: Config, former: StoredIdentity, damage: CorruptData) -> None:
-    """Raise StorageError when this node cannot ask for what its marked store is to be replaced with."""
+    """Raise StorageError if this node cannot replace its corrupt store with data from its peers."""
     quarantine.check_room(Path(config.data_dir))
     if not former.others and not config.join and all(each.node == former.node for each in config.initial_cluster):
         raise CorruptData(
-            f"the store in {config.data_dir} is used no more, and it says of no other member where that is. Next step: "
-            "start this node with --join and the address of another one's peer listener. "
-            f"What is wrong: {damage.finding}"
+            f"the store in {config.data_dir} is unusable, and the directory has no address of another member. "
+            "Next step: start this node with --join and the peer address of another member. "
+            f"Cause: {damage.finding}"
         )
 
 
 def open_store(config: Config) -> tuple[Config, RocksKv]:
-    """Open the store; what may be in flight is cut to what a small disk has room for."""
+    """Open the store, and return it with a configuration whose in-flight byte limit fits the disk."""
     limits, path = config.limits, Path(config.data_dir)
     try:
         plan = DiskPlan.of(limits, measure(path.absolute()).size)
     except OSError as error:
-        raise StorageError(f"the disk of the data directory {path} cannot be looked at: {error}") from error
+        raise StorageError(f"cannot determine the disk size of the data directory {path}: {error}") from error
     kv = RocksKv.open(path, memory_budget=limits.memory_budget, flush_bytes=plan.flush_bytes, plan=plan)
     return replace(config, limits=replace(limits, max_inflight_bytes=plan.inflight_bytes)), kv
 
 
 def volatile(config: Config) -> StoredIdentity:
-    """Of a node that forgets everything: nobody else is ever part of its cluster."""
+    """Return a new identity for an in-memory node, which is always a single-node cluster."""
     return _begun_alone(config.node, SystemRandom().getrandbits(63) or 1)
 
 
@@ -140,50 +141,50 @@ def _begun_alone(node: NodeId, incarnation: int) -> StoredIdentity:
 
 
 def identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
-    """Who the directory is, which its file and its store must agree on.
+    """Load or create the directory's identity, and check that the identity file and the store agree.
 
     Raises:
-        ConfigError: it is about to begin a cluster with others, and is to be alone.
-        CorruptData: the file is missing or another directory's, or the store is.
+        ConfigError: The directory is in the middle of a multi-node bootstrap, but the node is configured without peers.
+        CorruptData: The identity file or the store is missing, or they belong to different directories.
     """
     stored = file.open(config.node, SystemRandom().getrandbits)
     if (since := recovered(kv, stored)) is not None:
-        file.write(since)  # ``admin recover`` was ended before it could
+        file.write(since)  # ``admin recover`` was interrupted before it wrote the file.
         stored = since
     found, used = kv.get(Family.LOG, keys.REPLICA), any(True for _ in kv.scan(Family.LOG, b"", b"\xff"))
     foreign = int.from_bytes(found, "big") != stored.incarnation if found is not None else used and not stored.begun
     if foreign:
         raise CorruptData(
-            f"{config.data_dir} holds the store of another data directory than its file 'identity' says, or the file "
-            "was lost. Nothing is served. Next step: restore the file; or empty the directory: then it joins anew"
+            f"the store in {config.data_dir} does not match the file 'identity', or that file was lost. "
+            "Next step: restore the file, or empty the directory so that the node rejoins its cluster"
         )
     if stored.begun and not used:
-        # The store has its number before there is anything to take part in. What this one promised would be forgotten.
+        # The instance ID is written to the store before the node joins, so an empty store has been wiped. Starting with
+        # it would forget the node's votes and acknowledged entries.
         raise CorruptData(
-            f"{config.data_dir} is of a member of cluster {stored.cluster}, and its store is empty: it was lost. "
-            "Nothing is served. Next step: restore it; or remove the file 'identity', too: then it joins anew"
+            f"{config.data_dir} belongs to a member of cluster {stored.cluster}, but its store is empty. "
+            "Next step: restore the store, or also delete the file 'identity' so that the node rejoins its cluster"
         )
     names = [member.node for member in config.initial_cluster]
     if len(stored.record) > 1 and not stored.begun and len(names) <= 1 and not config.join:
         raise ConfigError(
-            f"{config.data_dir} is about to begin a cluster with {', '.join(each.node for each in stored.record)}, "
-            "which may have begun it. Next step: give --initial-cluster as before; or name an empty --data-dir"
+            f"{config.data_dir} was bootstrapping a cluster with {', '.join(each.node for each in stored.record)}, "
+            "which may already be running. Next step: pass the same --initial-cluster as before, or use an empty "
+            "--data-dir"
         )
     membership = StreamStore(kv).membership() or stored.first_membership
     if len(names) > 1 and len(stored.record) == 1 and membership.nodes == (stored.node,):
-        # Were it refused, a node that was started anew before the first of the others came would stay down.
+        # Not an error: a node that restarts with the new setting before any new member has joined must still start.
         log.warning(
-            "%s was used by a node that is alone, and --initial-cluster names %d: it goes on, and those that are empty "
-            "join it",
-            config.data_dir,
-            len(names),
+            "data directory belongs to a single-node cluster; the other nodes of --initial-cluster will join it",
+            extra={"fields": {"data_dir": config.data_dir, "initial_cluster_size": len(names)}},
         )
     own(kv, stored)
     return stored
 
 
 def own(kv: Kv, stored: StoredIdentity) -> None:
-    """Let the store say whose it is, durably, before anything is promised."""
+    """Durably record the instance ID in the store. Call this before the node votes or acknowledges entries."""
     batch = WriteBatch()
     batch.put(Family.LOG, keys.REPLICA, stored.incarnation.to_bytes(8, "big"))
     kv.write(batch)

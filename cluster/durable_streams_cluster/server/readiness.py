@@ -16,9 +16,10 @@ from durable_streams_cluster.telemetry.health import Check, HealthApp, failing
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 MAX_LEADERLESS_TICKS = 60
-"""Three seconds. An election is shorter, so a probe during one does not move traffic."""
+"""Three seconds. An election is shorter, so a readiness probe during an election does not divert traffic."""
 QUORUM_LOSS_HINT = (
-    "Next step: start the nodes that are down; if a majority is lost for good, see durable-streams admin recover --help"
+    "Next step: start the nodes that are down; if a majority is permanently lost, see "
+    "durable-streams admin recover --help"
 )
 
 
@@ -55,7 +56,8 @@ def build_ops_server(
 def check_leader(status: DriverStatus) -> tuple[bool, str]:
     """Pass if the node has a leader, or had one very recently."""
     has_leader = status.is_active_leader if status.is_sole_voter else status.leaderless_ticks < MAX_LEADERLESS_TICKS
-    text = f"{status.role.value} in term {status.term}, led by {status.leader or 'nobody'}"
+    leader = f"led by {status.leader}" if status.leader else "no leader"
+    text = f"{status.role.value} in term {status.term}, {leader}"
     if status.leader is not None:
         return has_leader, text
     if status.removal_notice:
@@ -67,7 +69,7 @@ def check_promoted(status: DriverStatus, node: NodeId) -> tuple[bool, str]:
     """Pass unless ``node`` is a learner that is waiting for automatic promotion."""
     member = status.membership.member(node)
     if member is not None and member.rises and not member.voter:
-        return False, "a learner: it counts for no majority until it has caught up"
+        return False, "this learner becomes a voter once it has caught up"
     return True, "as a voter" if member is not None and member.voter else "as a learner"
 
 
@@ -80,10 +82,10 @@ def check_disk(status: DriverStatus) -> tuple[bool, str]:
     space, rejects_writes = status.disk.summary, status.disk.rejects_writes
     if status.is_leader or status.is_sole_voter:
         if rejects_writes:
-            return status.is_sole_voter, f"{space}: appends are refused"
+            return status.is_sole_voter, f"{space}: appends are rejected"
         if status.quorum_lacks_space:
-            return True, f"{space}; the disks of too many others are almost full: appends are refused"
+            return True, f"{space}; too many other voters are low on disk space: appends are rejected"
         return True, space
     if status.disk.pressure is Room.NONE:
-        return False, f"{space}: nothing is taken from the leader, and what is new is not shown"
-    return True, f"{space}: not fit to lead" if rejects_writes else space
+        return False, f"{space}: not accepting entries from the leader, so new data is not readable here"
+    return True, f"{space}: too little to be the leader" if rejects_writes else space

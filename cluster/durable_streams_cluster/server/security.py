@@ -33,9 +33,9 @@ class Security:
         """Load the files. Raises ConfigError if one is invalid."""
         self._auth = AuthFile(auth_file, clock) if auth_file is not None else None
         self.clients = Certificates(tls) if tls is not None else None
-        """Of listeners for clients; None: they are not encrypted."""
+        """Certificates of the HTTP and gRPC listeners. None disables TLS."""
         self.operators = Certificates(replace(tls, ca=None)) if tls is not None else None
-        """The same for probes, which have no certificate."""
+        """The same certificates for the ops listener, without client verification, because probes have none."""
         self.peers = Certificates(peer_tls) if peer_tls is not None else None
 
     @property
@@ -45,7 +45,7 @@ class Security:
 
     @property
     def signing_key(self) -> str | None:
-        """With which tokens are made now, if the auth-file has one."""
+        """The current key for signing tokens, or None if the auth file has none."""
         return self._auth.policy.signing_key if self._auth is not None else None
 
     def collect_metrics(self) -> Iterator[Metric]:
@@ -66,5 +66,5 @@ class Security:
             for look in (*(each.look for each in files if each is not None), *reloaders):
                 try:
                     await look()
-                except Exception:  # This goes on for as long as the process.
-                    log.exception("a file could not be looked at")
+                except Exception:  # The watcher must keep running for the lifetime of the process.
+                    log.exception("failed to reload an auth or TLS file")

@@ -237,7 +237,7 @@ class NodeServices(Generic[F]):
             self.membership.start()
         await self.driver.start(self._streams.lifetimes)
         # The wait for a leader is unbounded. Meanwhile, requests must time out and freed disk space must be noticed.
-        self._background_task = asyncio.create_task(self._background.run(), name="jobs")
+        self._background_task = asyncio.create_task(self._background.run(), name="background")
         self._background_task.add_done_callback(self._on_background_done)
         await self.frontend.start()
         try:
@@ -245,7 +245,7 @@ class NodeServices(Generic[F]):
                 await self.driver.wait_until_serving()
         except TimeoutError:
             if not self.driver.status().removal_notice:
-                log.warning("nothing is served yet: %s", self._check_leader()[1])
+                log.warning("not serving requests yet", extra={"fields": {"reason": self._check_leader()[1]}})
             await self.driver.wait_until_serving()
         self._has_caught_up = True
 
@@ -302,13 +302,13 @@ class NodeServices(Generic[F]):
 
     def _check_leader(self) -> tuple[bool, str]:
         if self.driver.failure is not None:
-            return False, "failed, and stopping"
+            return False, "the node has failed and is stopping"
         return check_leader(self.driver.status())
 
     def _check_caught_up(self) -> tuple[bool, str]:
         # Until then the node cannot serve reads, and a rolling restart must not take down the next voter.
         if not self._has_caught_up:
-            return False, "starting: not all is here that was acknowledged before"
+            return False, "starting: catching up with previously acknowledged writes"
         return check_promoted(self.driver.status(), self.driver.identity.node)
 
 
@@ -353,6 +353,6 @@ async def close_store(services: NodeServices[Any] | None, kv: Kv | None) -> None
     """
     if services is not None:
         if not await asyncio.to_thread(services.driver.close):
-            raise DiskHangs("the disk does not answer, and the store is left open; what was acknowledged is stored")
+            raise DiskHangs("cannot close the store: the disk is not responding; all acknowledged writes are durable")
     elif kv is not None:
         await asyncio.to_thread(kv.close)

@@ -1,7 +1,8 @@
-"""What replicas tell each other, to bytes and back. Pure.
+"""Encoding and decoding of replica messages. This module performs no I/O.
 
-A payload is a msgpack array: format, messages. Fields are only ever added at the end of a message, with a
-default, and a message of an unknown kind makes the whole payload unreadable: nothing is sent that others do not know.
+A payload is a msgpack array of the format version and the messages. A new field must be added at the end of a message
+and have a default. One message of an unknown type makes the whole payload undecodable, so a node must not send a
+message type that its peers do not support.
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,15 +28,15 @@ from durable_streams_cluster.transport.send_queue import Kind
 
 FORMAT = 1
 PAYLOAD_BYTES = MIB
-"""Messages to one peer share a payload up to about this size; a larger message travels alone."""
+"""Approximate size limit for batching messages to one peer. A larger message gets its own payload."""
 URGENT_BYTES = PeerLimits().heartbeat_bytes
-"""Heartbeats, and what else is as urgent, up to this size."""
+"""Size limit for a payload of heartbeats and other urgent messages."""
 LARGE_BYTES = MIB + 512 * KIB
-"""A larger message, which is one large append, does not stand before others."""
+"""A message above this size (a single large append) uses the bulk lane, so that it does not delay others."""
 
 
 class Packet(msgspec.Struct, frozen=True, array_like=True):
-    """What a payload holds."""
+    """The decoded content of a payload."""
 
     format: int
     messages: list[PeerMessage]
@@ -46,14 +47,17 @@ _decoder = msgspec.msgpack.Decoder(Packet)
 
 
 def pack(outbox: Iterable[Addressed]) -> Iterator[tuple[NodeId, Kind, bytes]]:
-    """Payloads for what is to be sent; to one peer in this order, but what is urgent or very large apart."""
+    """Batch messages into payloads, and yield the recipient, the kind and the bytes of each payload.
+
+    Messages of the same kind to the same peer keep their order. Urgent and bulk messages go into separate payloads.
+    """
     waiting: dict[tuple[NodeId, Kind], tuple[list[PeerMessage], int]] = {}
     for to, message in ((each.to, each.message) for each in outbox):
         size = size_of(message)
         kind = kind_of(message, size)
         key = (to, kind)
         messages, total = waiting.get(key, ([], 0))
-        # A node that was stopped for a while answers all the heartbeats of that time at once.
+        # Heartbeat payloads need a limit too: a node that was paused answers its whole backlog of heartbeats at once.
         if messages and total + size > (URGENT_BYTES if kind is Kind.HEARTBEAT else PAYLOAD_BYTES):
             yield _payload(key, messages)
             messages, total = [], 0
@@ -69,29 +73,29 @@ def _payload(key: tuple[NodeId, Kind], messages: list[PeerMessage]) -> tuple[Nod
 
 
 def unpack(payload: bytes) -> Packet:
-    """The messages of a payload, every entry of the log checked against its checksum.
+    """Decode a payload and verify the checksums of its log entries and snapshot chunks.
 
     Raises:
-        CorruptData: it is none that this build knows, or an entry was changed on its way.
+        CorruptData: The payload is malformed, has an unsupported format, or was corrupted in transit.
     """
     try:
         packet = _decoder.decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise CorruptData(f"a message of another node cannot be read: {error}") from error
+        raise CorruptData(f"cannot decode peer message: {error}") from error
     if packet.format != FORMAT:
-        raise CorruptData(f"a message of another node has format {packet.format}, this build knows {FORMAT}")
+        raise CorruptData(f"peer message has unsupported format {packet.format}; expected {FORMAT}")
     for message in packet.messages:
         if isinstance(message, AppendEntries):
             for entry in message.entries:
                 if entry_crc(entry) != entry.crc:
-                    raise CorruptData(f"log entry {entry.index} of another node does not match its checksum")
+                    raise CorruptData(f"log entry {entry.index} from a peer does not match its checksum")
         if isinstance(message, SnapshotChunk) and pairs_crc(message.pairs) != message.crc:
-            raise CorruptData(f"part {message.number} of a snapshot of another node does not match its checksum")
+            raise CorruptData(f"snapshot chunk {message.number} from a peer does not match its checksum")
     return packet
 
 
 def kind_of(message: PeerMessage, size: int) -> Kind:
-    """How a message of about ``size`` bytes travels: late heartbeats and votes cost a leader."""
+    """Classify a message of about ``size`` bytes. Heartbeats and votes are urgent: delays cause elections."""
     match message:
         case Heartbeat() | HeartbeatReply() | RequestVote() | VoteReply() | TimeoutNow():
             return Kind.HEARTBEAT
@@ -102,7 +106,10 @@ def kind_of(message: PeerMessage, size: int) -> Kind:
 
 
 def size_of(message: PeerMessage) -> int:
-    """Bytes of a message, at most: what is larger than its stream takes would end this node."""
+    """Return an upper bound on the encoded size of a message, in bytes.
+
+    It must never be too low, because a payload that exceeds the limit of its lane is a fatal error for this node.
+    """
     match message:
         case AppendEntries():
             return 100 + sum(len(entry.data) + 100 for entry in message.entries)

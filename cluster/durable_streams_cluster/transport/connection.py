@@ -21,26 +21,26 @@ from durable_streams_cluster.net.tls import Certificates
 log = logging.getLogger(__name__)
 
 HELLO, REFUSED, PAYLOAD, PING, PONG = range(1, 6)
-"""Who speaks (``handshake``); why there is nothing to be said, in words; something for the caller; signs of life."""
+"""Frame kinds: handshake, rejection (the body is the reason), data, and the two keepalive frames."""
 INTRODUCE, CHANGE, REPORT, ANSWER = range(16, 20)
-"""Questions, and the answer: messages of peer.proto."""
+"""Frame kinds of one-shot RPCs: three requests and the response. The bodies are messages of peer.proto."""
 
 GREETING_BYTES = 8 * KIB
-"""What comes before one is known to be a peer."""
+"""Maximum frame body size until the handshake has succeeded."""
 JOINED_BYTES = 128 * KIB
-"""Pieces up to so many bytes leave as one: that is cheaper than to hand them over apart."""
+"""Buffers up to this total size are joined before writing, which is cheaper than a vectored write."""
 MUCH_BYTES = 64 * KIB
-"""Read at once, others have their turn before more is: uvloop would go on up to 8 MB (measured: 15 ms)."""
+"""After a read of this size, yield to the event loop. Otherwise uvloop reads up to 8 MB at once (measured: 15 ms)."""
 LATE_S = 0.1
-"""A timer that is so late tells of this process, not of the other one."""
+"""A keepalive timer that fires this late indicates a stall in this process, not a dead peer."""
 _HEAD = 4
 _PAYLOAD = bytes([PAYLOAD])
 
-End = TypeVar("End", bound="Connection")
+ConnectionT = TypeVar("ConnectionT", bound="Connection")
 
 
 def frame(kind: int, body: bytes = b"") -> bytes:
-    """One frame."""
+    """Encode one frame."""
     return b"%b%c%b" % ((len(body) + 1).to_bytes(_HEAD, "big"), kind, body)
 
 
@@ -48,7 +48,7 @@ _PING, _PONG = frame(PING), frame(PONG)
 
 
 def payloads(bodies: Sequence[bytes]) -> list[bytes]:
-    """Frames for these, in pieces that are to leave one after the other: what is large is not copied."""
+    """Return the buffers that encode ``bodies`` as payload frames, without copying the bodies."""
     pieces: list[bytes] = []
     for body in bodies:
         pieces += [(len(body) + 1).to_bytes(_HEAD, "big") + _PAYLOAD, body]
@@ -56,35 +56,39 @@ def payloads(bodies: Sequence[bytes]) -> list[bytes]:
 
 
 def said(pairs: Iterable[tuple[str, str]]) -> bytes:
-    """The body of a greeting."""
+    """Encode handshake fields as the body of a ``HELLO`` frame."""
     return "\n".join(f"{key} {value}" for key, value in pairs).encode()
 
 
 def heard(body: bytes) -> list[tuple[str, str]]:
-    """What a greeting says; lines that say nothing are left out."""
+    """Decode the body of a ``HELLO`` frame. Lines without a value are ignored."""
     lines = (line.partition(" ") for line in body.decode("ascii", "replace").split("\n"))
     return [(key, value) for key, space, value in lines if space]
 
 
 class Frames:
-    """Finds the frames in what is read."""
+    """Incremental decoder that splits a byte stream into frames."""
 
-    __slots__ = ("_needs", "_parts", "_size", "max_bytes")
+    __slots__ = ("_buffered_bytes", "_needed_bytes", "_parts", "max_bytes")
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
-        """Of one body."""
+        """Maximum size of a frame body."""
         self._parts: list[bytes] = []
-        """The beginning of a frame."""
-        self._size = 0
-        self._needs = 0
+        """The buffered bytes of an incomplete frame."""
+        self._buffered_bytes = 0
+        self._needed_bytes = 0
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
-        """The frames that are whole now: kind and body. Raises ValueError: one is larger than it may be, or none."""
+        """Consume ``data`` and return the kind and body of every frame that is now complete.
+
+        Raises:
+            ValueError: A frame's length is zero or exceeds the limit.
+        """
         if self._parts:
             self._parts.append(data)
-            self._size += len(data)
-            if self._size < self._needs:
+            self._buffered_bytes += len(data)
+            if self._buffered_bytes < self._needed_bytes:
                 return []
             data = b"".join(self._parts)
             self._parts.clear()
@@ -93,7 +97,7 @@ class Frames:
         while end - at >= _HEAD:
             size = int.from_bytes(data[at : at + _HEAD], "big")
             if not 1 <= size <= self.max_bytes + 1:
-                raise ValueError(f"a frame of {size} bytes")
+                raise ValueError(f"invalid frame length {size}")
             needs = _HEAD + size
             if end - at < needs:
                 break
@@ -102,52 +106,54 @@ class Frames:
             needs = _HEAD
         if at < end:
             self._parts.append(data[at:])
-            self._size, self._needs = end - at, needs
+            self._buffered_bytes, self._needed_bytes = end - at, needs
         return found
 
 
 class Connection(asyncio.Protocol):
-    """Either end; what it does with frames is for who derives it."""
+    """Base class for both ends of a peer connection. Subclasses handle the frames."""
 
     def __init__(self, limits: PeerLimits) -> None:
         self.limits = limits
         self.frames = Frames(GREETING_BYTES)
         self.transport: asyncio.Transport
         self.full = False
-        """The other end has not taken what was written: nothing more should be."""
+        """Whether the socket's send buffer is full. Callers should stop writing until it drains (backpressure)."""
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        """Why there is no connection any more."""
+        """Resolves to the reason when the connection closes."""
+        self.closed_by_peer = False
+        """Whether the peer closed or reset the connection, as it does when it shuts down."""
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._heard_s = self._asked_s = 0.0
 
-    # ------------------------------------------------------------------------------------------ for who derives it
+    # ------------------------------------------------------------------------------------------------- subclass hooks
 
     def take(self, kind: int, body: bytes) -> None:
-        """A frame came."""
+        """Handle a received frame other than ``PING`` and ``PONG``."""
         raise NotImplementedError
 
     def has_room(self) -> None:
-        """The other end took what was written."""
+        """Handle the end of backpressure: the send buffer has drained."""
 
-    # ----------------------------------------------------------------------------------------------- what can be done
+    # ----------------------------------------------------------------------------------------------------- operations
 
     def write(self, pieces: list[bytes]) -> None:
-        """Write, and do not wait; see ``full``. Nothing happens once the connection has ended."""
+        """Write without blocking, regardless of backpressure. Do nothing if the connection is closing."""
         if self.transport.is_closing():
-            return  # uvloop would raise, in the moment before ``ended`` is known to whoever waits for it.
+            return  # uvloop would raise, and the caller may not have seen ``ended`` resolve yet.
         if len(pieces) == 1 or sum(map(len, pieces)) <= JOINED_BYTES:
             self.transport.write(b"".join(pieces))
         else:
             self.transport.writelines(pieces)
 
     def refuse(self, why: str) -> None:
-        """Say why, and hang up."""
+        """Send the reason for a rejection, then close the connection."""
         self.write([frame(REFUSED, why.encode())])
         self.end(why, now=False)
 
     def end(self, why: str, *, now: bool = True) -> None:
-        """Hang up; not ``now``: once what was written has left."""
+        """Close the connection. If ``now`` is false, flush the buffered data first."""
         if not self.ended.done():
             self.ended.set_result(why)
         if now:
@@ -155,19 +161,19 @@ class Connection(asyncio.Protocol):
         else:
             self.transport.close()
 
-    # -------------------------------------------------------------------------------------------------- asyncio calls
+    # ----------------------------------------------------------------------------------------------- asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See ``asyncio.Protocol``."""
-        self.transport = cast("asyncio.Transport", transport)  # uvloop's is none by name
-        # What a heartbeat may stand behind: so much in the kernel, and what is under way.
+        """Limit write buffering and start the keepalive timer."""
+        self.transport = cast("asyncio.Transport", transport)  # uvloop's transport is not a subclass.
+        # Keep buffers small, so that a heartbeat waits only for ``urgent_bytes`` in the kernel and the data in flight.
         self.transport.set_write_buffer_limits(high=1, low=0)  # Not 0: see ``http_server.connection``.
         bound_unsent(transport.get_extra_info("socket"), self.limits.urgent_bytes)
         self._heard_s = self._loop.time()
         self._look_in(self.limits.keepalive_s)
 
     def data_received(self, data: bytes) -> None:
-        """See ``asyncio.Protocol``."""
+        """Decode frames, answer pings, and dispatch all other frames."""
         self._heard_s = self._loop.time()
         if len(data) >= MUCH_BYTES:
             self.transport.pause_reading()
@@ -181,9 +187,9 @@ class Connection(asyncio.Protocol):
                 if self.ended.done():
                     return
         except ValueError as error:
-            self.end(f"what came is not of a node: {error}")
-        except Exception as error:  # A mistake of ours or of a handler's; the other end may dial again.
-            log.exception("a connection between nodes failed")
+            self.end(f"protocol error: {error}")
+        except Exception as error:  # A bug in this module or in a handler. The peer may reconnect.
+            log.exception("unexpected error on peer connection")
             self.end(f"{type(error).__name__}: {error}")
 
     def _read_on(self) -> None:
@@ -191,42 +197,45 @@ class Connection(asyncio.Protocol):
             self.transport.resume_reading()
 
     def pause_writing(self) -> None:
-        """See ``asyncio.Protocol``."""
+        """Start applying backpressure."""
         self.full = True
 
     def resume_writing(self) -> None:
-        """See ``asyncio.Protocol``."""
+        """Stop applying backpressure."""
         self.full = False
         self.has_room()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """See ``asyncio.Protocol``."""
+        """Stop the keepalive timer and record why the connection closed."""
         if self._timer is not None:
             self._timer.cancel()
         if not self.ended.done():
-            self.ended.set_result(str(exc or "the other end hung up"))
+            self.closed_by_peer = exc is None or isinstance(exc, ConnectionError)
+            self.ended.set_result(str(exc or "connection closed by peer"))
 
-    # ----------------------------------------------------------------------------------------------------- is it alive
+    # ------------------------------------------------------------------------------------------------------ keepalive
 
     def _look_in(self, seconds: float) -> None:
         self._timer = self._loop.call_later(seconds, self._look, self._loop.time() + seconds)
 
     def _look(self, due_s: float) -> None:
-        """Ask for a sign of life after a silence, and hang up when none comes."""
+        """Ping the peer if the connection is idle, and close the connection if the ping goes unanswered."""
         now, limits = self._loop.time(), self.limits
         if now - self._heard_s < limits.keepalive_s:
             self._look_in(self._heard_s + limits.keepalive_s - now)
         elif self._asked_s <= self._heard_s or now - due_s > LATE_S:
-            # Late, this loop may not have seen yet what came meanwhile.
+            # If the timer fired late, the loop may not have read the reply yet, so ping again.
             self._asked_s = now
             self.write([_PING])
             self._look_in(limits.keepalive_timeout_s)
         else:
-            self.end(f"no sign of life for {now - self._heard_s:.1f} s")
+            self.end(f"keepalive timeout: nothing received for {now - self._heard_s:.1f} s")
 
 
-async def dial(address: Address, timeout_s: float, made: Callable[[], End], certificates: Certificates | None) -> End:
-    """Connect, and have the other end show its certificate if there are any. Raises as ``connect``."""
+async def dial(
+    address: Address, timeout_s: float, made: Callable[[], ConnectionT], certificates: Certificates | None
+) -> ConnectionT:
+    """Open a connection, with mutual TLS if ``certificates`` is given. Raises the same errors as ``connect``."""
     loop = asyncio.get_running_loop()
     dialed = await connect(address, timeout_s)
     if certificates is None:
@@ -239,10 +248,15 @@ async def dial(address: Address, timeout_s: float, made: Callable[[], End], cert
 
 
 async def connect(address: Address, timeout_s: float) -> socket.socket:
-    """A socket that is connected there. Raises OSError, also when it takes longer; UnicodeError of a strange name."""
+    """Return a socket that is connected to ``address``.
+
+    Raises:
+        OSError: The lookup or the connection failed, or the connection timed out.
+        UnicodeError: The host name is invalid.
+    """
     loop = asyncio.get_running_loop()
-    failure = OSError("the name stands for no address")
-    # Without a limit: a lookup cannot be called off, and many of them would fill the threads that make them.
+    failure = OSError("host name resolves to no address")
+    # The lookup has no timeout: it cannot be cancelled, and abandoned lookups would exhaust the resolver's threads.
     for family, kind, protocol, _, at in await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM):
         dialing = socket.socket(family, kind, protocol)
         dialing.setblocking(False)

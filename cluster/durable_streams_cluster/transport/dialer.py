@@ -1,7 +1,8 @@
-"""One stream to one peer: dials, makes sure who answers, hands over what waits, and begins again when that ends."""
+"""An outbound connection to one peer: dial, perform the handshake, send queued payloads, and reconnect."""
 
 import asyncio
 import logging
+import ssl
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,6 +17,7 @@ from durable_streams_cluster.net.tls import Certificates
 from durable_streams_cluster.transport.connection import HELLO, REFUSED, Connection, dial, frame, heard, payloads, said
 from durable_streams_cluster.transport.handshake import (
     LANE,
+    NOT_JOINED,
     Accept,
     Identity,
     Reason,
@@ -29,25 +31,30 @@ from durable_streams_cluster.transport.send_queue import Kind, Lane, Outbox
 log = logging.getLogger(__name__)
 
 MAX_SAID = 16
-"""Different troubles of one stream that are logged, until it has been open for a while."""
-REFUSED_BY = "refused: "
-"""What the other end said stands behind it."""
+"""Maximum number of distinct errors that a dialer logs until it has had a stable connection."""
+REFUSED_BY = "rejected: "
+"""Prefix of a close reason that quotes the peer's rejection."""
+OUTAGE_GRACE_S = 15.0
+"""Time that a peer may be down before the dialer logs a warning.
+
+The nodes of a healthy cluster do not start or stop at the same instant. This exceeds the default drain timeout.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """How attempts are spread."""
+    """The clock, jitter source and sleep function for reconnect backoff. Tests replace them."""
 
     clock: Clock = field(default_factory=SystemClock)
-    """Steady time, to tell a stream that lived from one that did not."""
+    """Measures how long a connection or an outage has lasted."""
     rng: Random = field(default_factory=Random)
     pause: Callable[[float], Awaitable[None]] = asyncio.sleep
-    """Waits for so many seconds."""
+    """Sleeps for the given number of seconds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dialing:
-    """What all dialers of a node share."""
+    """The settings and callbacks that all dialers of a node share."""
 
     identity: Identity
     accept: Accept
@@ -56,87 +63,94 @@ class Dialing:
     lost: Callable[[NodeId], None]
     connected: Callable[[NodeId], None]
     told_old: Callable[[NodeId, str], None]
-    """A peer refuses this node's life: its data directory is an older image of itself."""
+    """Called when a peer rejects this node because its data directory is stale (rolled back)."""
     told_removed: Callable[[NodeId], None]
-    """A peer refuses this node's directory: it was removed from the cluster."""
+    """Called when a peer rejects this node because it was removed from the cluster."""
     certificates: Certificates | None
-    """None: nodes speak without encryption."""
+    """None disables mutual TLS."""
 
 
 class Dialer:
-    """Keeps one stream open. All of it runs on the loop, in one task."""
+    """Owner of the outbound connection for one peer and lane. One task keeps the connection open."""
 
     def __init__(self, peer: NodeId, lane: Lane, address: Address, shared: Dialing) -> None:
         self.peer = peer
         self.lane = lane
         self.sent_bytes = 0
-        """Of payloads handed over."""
+        """Payload bytes written to the socket."""
         self.sent_payloads = 0
         self.last_error = ""
-        """Why the last attempt or stream ended; empty once the next is open."""
+        """The reason why the last attempt or connection ended. Empty while connected."""
         self._address = address
         self._shared = shared
         self._outbox = Outbox(lane, shared.limits)
-        self._stream: _Stream | None = None
-        """Once the peer accepted it."""
+        self._stream: _OutboundConnection | None = None
+        """The connection, once the handshake has succeeded."""
         self._due = False
-        """More leaves with the next turn of the loop."""
+        """Whether a flush is scheduled for the next loop iteration."""
         self._tasks: list[asyncio.Task[None]] = []
-        """The one that dials; before it, those that it waits for."""
-        self._said: set[str] = set()
+        """The current dial task, preceded by older ones that it must cancel and wait for."""
+        self._said: set[tuple[int, str]] = set()
+        """The log level and category of each error that has been logged."""
         self._since_ms = 0
         self._refused = False
         self._unreached = False
-        """Nobody took the connection of the last attempt."""
+        """Whether the last attempt failed to open a connection."""
+        self._is_expected_error = False
+        """Whether the last error also occurs when a healthy peer starts or stops."""
+        self._outage_since_ms: int | None = None
+        """Monotonic time of the first error since the last stable connection."""
         self._attempts = 0
 
     @property
     def connected(self) -> bool:
-        """The peer accepted the stream, and it has not ended."""
+        """Whether the handshake has succeeded and the connection is still open."""
         return self._stream is not None
 
     @property
     def queued_bytes(self) -> int:
-        """What waits, in bytes."""
+        """Total size of the queued payloads."""
         return self._outbox.queued_bytes
 
     @property
     def dropped(self) -> int:
-        """Payloads that were given and not sent."""
+        """Number of payloads that were dropped instead of sent."""
         return self._outbox.dropped
 
     def start(self) -> None:
-        """Begin to dial."""
+        """Start dialing, replacing any earlier dial task."""
         before = [task for task in self._tasks if not task.done()]
         task = asyncio.get_running_loop().create_task(self._run(before), name=f"{self.lane.value} {self.peer}")
         self._tasks = [*before, task]
 
     def redial(self, address: Address) -> None:
-        """Give up the stream, if there is one, and dial another address at once."""
+        """Close the current connection, if any, and dial ``address`` immediately."""
         self._address = address
         self._attempts = 0
         self._said.clear()
+        self._outage_since_ms = None
         if self._tasks:
             self.start()
 
     def hurry(self) -> None:
-        """The peer was heard from: if it could not be reached, dial now, and not when the back-off is over.
+        """Skip the remaining backoff if the last attempt could not connect. Call this when the peer dials in.
 
-        A node that is back may lead in the next moment, and commits nothing while its followers cannot answer. One that
-        is reached and hangs up is not dialed sooner: two such would hurry each other without end.
+        A restarted node may become the leader at once, and cannot commit until its followers can reply. A peer that
+        accepts connections and then closes them is not redialed early, because two such nodes would trigger each other
+        in a busy loop.
         """
         if self._unreached and self._tasks:
             self._unreached = False
             self.start()
 
     async def stop(self) -> None:
-        """Close the stream."""
+        """Stop dialing and close the connection."""
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             await _end(task)
 
     def send(self, payload: bytes, kind: Kind) -> bool:
-        """See ``Peers.send``."""
+        """Queue a payload and return whether it was accepted. See ``Peers.send``."""
         outbox = self._outbox
         if self._stream is None:
             outbox.check(payload, kind)
@@ -158,26 +172,28 @@ class Dialer:
             try:
                 self.last_error = await self._session()
             except Exception as error:
-                # A mistake of ours or of a handler's; a task that ended would leave the peer without a word for ever.
-                log.exception("peer %s (%s)", self.peer, self.lane.value)
+                # A bug in this module or in a handler. Keep the task alive, or the peer would never be dialed again.
+                log.exception("unexpected error while dialing peer", extra={"fields": self._log_fields()})
+                self._is_expected_error = False
                 self.last_error = f"{type(error).__name__}: {error}"
             self._say(self.last_error)
             longest = limits.refused_backoff_s if self._refused else limits.last_backoff_s
             delay = min(limits.first_backoff_s * 2 ** min(self._attempts, 16), longest)
             self._attempts += 1
-            # Half of it at random, or all nodes would come back in step.
+            # Half of the delay is jitter, so that nodes do not reconnect in lockstep.
             await backoff.pause(delay * (1 + backoff.rng.random()) / 2)
 
     async def _session(self) -> str:
-        """Dial once, and be there until the stream ends; returns why it ended."""
-        self._refused = False
+        """Connect, perform the handshake, and wait until the connection closes. Return the reason."""
+        self._refused = self._is_expected_error = False
         shared, timeout_s = self._shared, self._shared.limits.handshake_timeout_s
         try:
-            made = partial(_Stream, shared.limits, self._flush)
+            made = partial(_OutboundConnection, shared.limits, self._flush)
             stream = await dial(self._address, timeout_s, made, shared.certificates)
         except (OSError, UnicodeError) as error:
             self._unreached = True
-            return f"cannot be reached: {str(error) or 'no connection in time'}"
+            self._is_expected_error = not isinstance(error, ssl.SSLError | UnicodeError)
+            return f"unreachable: {str(error) or 'connect timed out'}"
         self._unreached = False
         try:
             stream.write([frame(HELLO, said((*introduce(shared.identity, self.peer), (LANE, self.lane.value))))])
@@ -187,8 +203,10 @@ class Dialer:
                 judge_listener(shared.identity, self.peer, shared.accept, stream.greeted.result())
                 self._up(stream)
             elif not stream.ended.done():
-                return f"no answer within {timeout_s:g} s"
-            return self._told(await stream.ended)
+                return f"handshake timed out after {timeout_s:g} s"
+            why = await stream.ended
+            self._is_expected_error = stream.closed_by_peer or why.endswith(NOT_JOINED)
+            return self._told(why)
         except Refused as refusal:
             self._refused = True
             return str(refusal)
@@ -197,7 +215,7 @@ class Dialer:
             stream.end("")
 
     def _told(self, why: str) -> str:
-        """Act on what the other end said, if it refused."""
+        """Act on the peer's rejection, if that is why the connection closed. Return the close reason unchanged."""
         self._refused = why.startswith(REFUSED_BY)
         reason, words = reason_in(why.removeprefix(REFUSED_BY)) if self._refused else (None, "")
         if reason is Reason.IMAGE:
@@ -207,9 +225,10 @@ class Dialer:
         return why
 
     def _flush(self) -> None:
-        """Hand over some of what waits, if the peer takes it: else the outbox fills, and nothing else.
+        """Write one batch from the send queue. Under backpressure, write nothing and let the queue fill up.
 
-        The rest, and all that comes in this turn of the loop, leaves together with the next: others have theirs, too.
+        The remaining payloads, and any that are queued during this loop iteration, wait for the next iteration. This
+        batches them and lets other callbacks run.
         """
         self._due = False
         if self._stream is None or self._stream.full or not (batch := self._outbox.take()):
@@ -220,11 +239,11 @@ class Dialer:
         self._due = True
         asyncio.get_running_loop().call_soon(self._flush)
 
-    def _up(self, stream: "_Stream") -> None:
+    def _up(self, stream: "_OutboundConnection") -> None:
         self._stream = stream
         self.last_error = ""
         self._since_ms = self._shared.backoff.clock.steady_ms()
-        log.info("peer %s (%s): connected to %s", self.peer, self.lane.value, self._address)
+        log.info("connected to peer", extra={"fields": self._log_fields()})
         self._shared.connected(self.peer)
 
     def _down(self) -> None:
@@ -233,42 +252,59 @@ class Dialer:
         self._stream = None
         self._outbox.clear()
         if self._shared.backoff.clock.steady_ms() - self._since_ms >= 1000 * self._shared.limits.last_backoff_s:
-            # It lived: what comes now is a new trouble, and not one of somebody who ends every stream at once.
+            # Reset only after a stable connection. A peer that closes every connection at once must not reset the
+            # backoff or flood the log.
             self._attempts = 0
             self._said.clear()
+            self._outage_since_ms = None
         self._shared.lost(self.peer)
 
     def _say(self, why: str) -> None:
-        """Log why there is no stream: once, not with every attempt; what the system says of one trouble varies."""
-        head = why if self._refused else why.partition(":")[0]
-        if head not in self._said and len(self._said) < MAX_SAID:
-            self._said.add(head)
-            log.warning("peer %s (%s) at %s: %s", self.peer, self.lane.value, self._address, why)
+        """Log a connection error once, not on every attempt.
+
+        An error that a starting or stopping peer causes is logged at INFO level, and again as a warning if the outage
+        lasts for ``OUTAGE_GRACE_S``. All other errors are warnings immediately.
+        """
+        now_ms = self._shared.backoff.clock.steady_ms()
+        if self._outage_since_ms is None:
+            self._outage_since_ms = now_ms
+        if self._is_expected_error and now_ms - self._outage_since_ms < 1000 * OUTAGE_GRACE_S:
+            level, message = logging.INFO, "peer is not available; retrying"
+        else:
+            level, message = logging.WARNING, "peer connection failed; retrying"
+        # The operating system's wording varies for the same problem, so compare only the text before the colon.
+        key = level, why if self._refused else why.partition(":")[0]
+        if key not in self._said and len(self._said) < MAX_SAID:
+            self._said.add(key)
+            log.log(level, message, extra={"fields": {**self._log_fields(), "error": why}})
+
+    def _log_fields(self) -> dict[str, str]:
+        return {"peer": self.peer, "lane": self.lane.value, "address": str(self._address)}
 
 
-class _Stream(Connection):
-    """This end of one."""
+class _OutboundConnection(Connection):
+    """The dialer's end of a peer connection."""
 
     def __init__(self, limits: PeerLimits, has_room: Callable[[], None]) -> None:
         super().__init__(limits)
         self.greeted: asyncio.Future[list[tuple[str, str]]] = asyncio.get_running_loop().create_future()
-        """What the other end says of itself, once it accepted."""
+        """Resolves to the peer's handshake fields when the peer accepts the connection."""
         self._has_room = has_room
 
     def take(self, kind: int, body: bytes) -> None:
-        """See ``Connection``."""
+        """Handle the peer's response to the handshake."""
         if kind == REFUSED:
             self.end(f"{REFUSED_BY}{body.decode('ascii', 'replace')}")
         elif kind == HELLO and not self.greeted.done():
             self.greeted.set_result(heard(body))
 
     def has_room(self) -> None:
-        """See ``Connection``."""
+        """Flush the dialer's send queue."""
         self._has_room()
 
 
 async def _end(task: asyncio.Future[Any]) -> None:
-    """Cancel and wait until it is gone; whatever it had to say is of no interest any more."""
+    """Cancel a task, wait for it, and discard its exception."""
     task.cancel()
     await asyncio.wait({task})
     if not task.cancelled():

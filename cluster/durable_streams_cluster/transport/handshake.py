@@ -1,8 +1,8 @@
-"""Who speaks: what both ends of a stream between nodes say of themselves, and when it is believed.
+"""The peer handshake: both ends of a connection send their identity and validate the other's.
 
-What is not here is whether an incarnation is the right one, and whether it has forgotten something: ``Accept`` decides,
-at both ends. Addresses are reused (a pod's, within seconds), names are configured twice, disks are wiped, copied and
-put back: none may get a word in.
+Addresses are reused (a pod's within seconds), node names are configured twice by mistake, and disks are wiped, copied
+and restored. No payload may be accepted from the wrong node in any of these cases. This module checks the cluster ID
+and the node names. At both ends, an ``Accept`` callback then checks the instance ID and detects a stale data directory.
 """
 
 import re
@@ -20,30 +20,33 @@ Words = tuple[tuple[str, str], ...]
 
 CLUSTER, NODE, INCARNATION, TARGET, ADDRESS = "ds-cluster", "ds-node", "ds-incarnation", "ds-target", "ds-address"
 LIFE, CLIENTS, LANE, LEVEL = "ds-life", "ds-clients", "ds-lane", "ds-level"
-# What strangers say gets into logs: names are short and printable.
+NOT_JOINED = "this node has not joined a cluster yet"
+"""Rejection text of a node that is still bootstrapping or joining. It is expected while a cluster starts."""
+# Names from untrusted peers appear in logs, so they must be short and printable.
 _CLUSTER_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _NODE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _NUMBER = re.compile(r"0|[1-9][0-9]{0,19}")
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """A replica: a name, and the number that an empty data directory is given for life (DESIGN.md §3, Identity)."""
+    """The identity that a node presents in the handshake (DESIGN.md §3, Identity)."""
 
     cluster_id: str
     node: NodeId
     incarnation: int
+    """The random ID that the data directory received when it was created."""
     address: str = ""
-    """Where its peer listener is, as it says: ``HOST:PORT``. Empty: it does not say."""
+    """The advertised ``HOST:PORT`` of the peer listener. Empty if not advertised."""
     begun: Begun | None = None
-    """With what its process began. None: it takes no part in anything that could be forgotten."""
+    """The Raft state that this run started with, used to detect a stale data directory. None skips that check."""
     clients: str = ""
-    """Where its listener for clients is, as it says: ``HOST:PORT``. Empty: it does not say."""
+    """The advertised ``HOST:PORT`` of the gRPC listener for clients. Empty if not advertised."""
     level: int = MIN_FEATURE_LEVEL
-    """The newest feature level that its build knows."""
+    """The highest feature level that the node's build supports."""
 
 
 class Reason(Enum):
-    """Why a stream was refused; a label of the metric, and the first word of what the dialer is told."""
+    """The reason for a rejected handshake. The value is a metric label and the prefix of the error text."""
 
     MALFORMED = "malformed"
     CLUSTER = "cluster"
@@ -51,13 +54,13 @@ class Reason(Enum):
     ITSELF = "self_connection"
     INCARNATION = "instance_id"
     IMAGE = "stale_data_dir"
-    """Whoever is told this has to act on it: its data directory must not be used any more."""
+    """The rejected node must stop using its data directory."""
     REMOVED = "removed"
-    """So has whoever is told this: it belongs to the cluster no more, and that is committed."""
+    """The rejected node's removal from the cluster is committed, so it must stop acting as a member."""
 
 
 class Refused(Exception):
-    """The other end is not who it has to be. The text is for people, at both ends."""
+    """The peer failed the handshake. The message is shown to operators on both nodes."""
 
     def __init__(self, reason: Reason, text: str) -> None:
         super().__init__(f"{reason.value}: {text}")
@@ -65,17 +68,17 @@ class Refused(Exception):
 
 
 Accept = Callable[[Identity], Refused | None]
-"""Why a peer is not to be spoken with; None when it may. Asked for each stream, before anything is taken from it."""
+"""Returns a rejection, or None to accept the peer. Called for each connection before any payload is read."""
 
 
 def reason_in(details: str) -> tuple[Reason | None, str]:
-    """Why a peer refused a stream, and in which words, from what it told; None: a reason not known."""
+    """Split a peer's rejection into its reason and its text. The reason is None if it is unknown."""
     word, _, text = details.partition(": ")
     return next((each for each in Reason if each.value == word), None), text
 
 
 def introduce(identity: Identity, target: NodeId | None = None) -> Words:
-    """Who this is and, of a dialer, whom it means to reach."""
+    """Return the handshake fields for ``identity``. A dialer also names the ``target`` that it expects."""
     said: Words = (CLUSTER, identity.cluster_id), (NODE, identity.node), (INCARNATION, str(identity.incarnation))
     said = (*said, (LEVEL, str(identity.level)))
     if identity.address:
@@ -88,34 +91,44 @@ def introduce(identity: Identity, target: NodeId | None = None) -> Words:
 
 
 def judge_dialer(own: Identity, accept: Accept, said: Iterable[tuple[str, str]]) -> Identity:
-    """Return who dials us; perhaps a member that this node has not heard of yet. Raises Refused."""
+    """Validate a dialer's handshake and return its identity.
+
+    The dialer may be a member that is not in this node's membership yet.
+
+    Raises:
+        Refused: The dialer must not be accepted.
+    """
     fields = dict(said)
     peer = _identity(fields)
     if not own.cluster_id:
-        raise Refused(Reason.CLUSTER, "this is a node of no cluster yet")
+        raise Refused(Reason.CLUSTER, NOT_JOINED)
     if peer.cluster_id != own.cluster_id:
-        raise Refused(Reason.CLUSTER, f"this is a node of cluster {own.cluster_id}")
+        raise Refused(Reason.CLUSTER, f"this node belongs to cluster {own.cluster_id}")
     if fields.get(TARGET) != own.node:
-        raise Refused(Reason.TARGET, f"this is {own.node}")
+        raise Refused(Reason.TARGET, f"this node is {own.node}")
     if peer.node == own.node:
-        raise Refused(Reason.ITSELF, f"{own.node} is the name of this node")
+        raise Refused(Reason.ITSELF, f"both nodes are named {own.node}")
     return _accepted(peer, accept)
 
 
 def judge_listener(own: Identity, target: NodeId, accept: Accept, said: Iterable[tuple[str, str]]) -> Identity:
-    """Return who answered us. Raises Refused."""
+    """Validate a listener's handshake response and return its identity.
+
+    Raises:
+        Refused: The listener is not ``target``, or must not be accepted.
+    """
     peer = _identity(dict(said))
     if peer.cluster_id != own.cluster_id:
-        raise Refused(Reason.CLUSTER, f"a node of cluster {peer.cluster_id} answers")
+        raise Refused(Reason.CLUSTER, f"the peer belongs to cluster {peer.cluster_id}")
     if peer.node != target:
-        raise Refused(Reason.TARGET, f"{peer.node} answers")
+        raise Refused(Reason.TARGET, f"expected {target}, but reached {peer.node}")
     return _accepted(peer, accept)
 
 
 def _identity(fields: dict[str, str]) -> Identity:
     cluster_id, node, incarnation, level = (fields.get(key, "") for key in (CLUSTER, NODE, INCARNATION, LEVEL))
     if not (is_cluster(cluster_id) and is_node(node) and all(map(_NUMBER.fullmatch, (incarnation, level)))):
-        raise Refused(Reason.MALFORMED, "the greeting names no replica")
+        raise Refused(Reason.MALFORMED, "handshake has no valid identity")
     address, clients = (_address(fields.get(key, "")) for key in (ADDRESS, CLIENTS))
     return Identity(cluster_id, NodeId(node), int(incarnation), address, _begun(fields), clients, int(level))
 
@@ -124,7 +137,7 @@ def _address(text: str) -> str:
     try:
         return str(parse_address(text)) if text else ""
     except ValueError as error:
-        raise Refused(Reason.MALFORMED, "the greeting names no address") from error
+        raise Refused(Reason.MALFORMED, "handshake has an invalid address") from error
 
 
 def _begun(fields: dict[str, str]) -> Begun | None:
@@ -132,18 +145,18 @@ def _begun(fields: dict[str, str]) -> Begun | None:
         return None
     numbers = fields[LIFE].split(" ")
     if len(numbers) != 4 or not all(_NUMBER.fullmatch(each) for each in numbers):
-        raise Refused(Reason.MALFORMED, "the greeting does not say with what the node began")
+        raise Refused(Reason.MALFORMED, "handshake has an invalid startup state")
     life, term, last_term, last = map(int, numbers)
     return Begun(life, Term(term), EntryId(Term(last_term), Index(last)))
 
 
 def is_cluster(name: str) -> bool:
-    """Whether a cluster can have this name."""
+    """Return whether ``name`` is a valid cluster ID."""
     return _CLUSTER_ID.fullmatch(name) is not None
 
 
 def is_node(name: str) -> bool:
-    """Whether a node can have this name."""
+    """Return whether ``name`` is a valid node name."""
     return _NODE.fullmatch(name) is not None
 
 

@@ -13,54 +13,54 @@ from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusRe
 
 
 class Transport(Protocol):
-    """Sends to other nodes; what comes from them goes to ``Driver.deliver``, what may be lost to ``Driver.lost``."""
+    """Sender of payloads to peers. Received payloads go to ``Driver.deliver``, losses to ``Driver.lost``."""
 
     def send(self, to: NodeId, payload: bytes, kind: Kind) -> bool:
-        """Send, if that is possible now; never waits."""
+        """Queue a payload without blocking, and return whether it was accepted."""
         ...
 
 
 class Links(Transport, Protocol):
-    """Streams to whoever is a member, and from them."""
+    """A transport that manages the connections to and from the cluster's members."""
 
     @property
     def port(self) -> int:
-        """Where peers reach this node, once it listens."""
+        """The port of the peer listener, once it has started."""
         ...
 
     @property
     def addresses(self) -> Mapping[NodeId, Address]:
-        """Where each peer is dialed."""
+        """The address at which each peer is dialed."""
         ...
 
     @property
     def places(self) -> Mapping[NodeId, Address]:
-        """Where those listen who speak to this node, as they say themselves."""
+        """The peer addresses that peers with an inbound connection have advertised."""
         ...
 
     @property
     def clients(self) -> Mapping[NodeId, str]:
-        """Where clients reach those who speak to this node, as they say themselves."""
+        """The client addresses that peers with an inbound connection have advertised."""
         ...
 
     async def start(self) -> None:
-        """Listen; raises ConfigError when the address cannot be had."""
+        """Start listening. Raises ConfigError if the address is unavailable."""
         ...
 
     async def stop(self) -> None:
-        """Nobody is reached or heard any more."""
+        """Close the listener and all connections."""
         ...
 
     def belong(self, identity: Identity, addresses: Mapping[NodeId, Address]) -> None:
-        """This node is of a cluster now, whose other members are at these addresses."""
+        """Set this node's identity after it has joined a cluster, and connect to the other members."""
         ...
 
     def set_members(self, addresses: Mapping[NodeId, Address]) -> None:
-        """Dial these from now on, and those who speak to this node; who is not to be believed any more does not."""
+        """Dial these members and all peers with an inbound connection. Disconnect peers that are now rejected."""
         ...
 
     def found(self, peer: Identity) -> None:
-        """A peer that is believed says where it listens."""
+        """Record the advertised address of a validated peer, and dial it there."""
         ...
 
     def tell_all(self, payload: bytes) -> None:
@@ -68,7 +68,7 @@ class Links(Transport, Protocol):
         ...
 
     def is_connected(self, node: NodeId) -> bool:
-        """Whether messages of Raft reach this peer."""
+        """Return whether the Raft connection to ``node`` is open."""
         ...
 
 
@@ -89,8 +89,8 @@ class PeerRpc(Protocol):
 
 
 class Nowhere:
-    """For a node that is its own group."""
+    """The transport of a node that cannot have peers."""
 
     def send(self, to: NodeId, payload: bytes, kind: Kind) -> bool:
-        """There is nobody."""
-        raise AssertionError(f"a message for {to}")
+        """Raise AssertionError, because there are no peers."""
+        raise AssertionError(f"cannot send to {to}: this node has no peers")

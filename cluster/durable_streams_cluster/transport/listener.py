@@ -1,4 +1,4 @@
-"""The peer listener: takes the connections that peers open, believes none before it was judged, hands payloads on."""
+"""The peer listener: accepts connections, validates their handshake, and dispatches payloads and RPCs."""
 
 import asyncio
 import logging
@@ -18,7 +18,16 @@ from durable_streams_cluster.net.tls import Certificates
 from durable_streams_cluster.replica.bootstrap import Said
 from durable_streams_cluster.transport import connection as frames
 from durable_streams_cluster.transport.connection import ANSWER, HELLO, PAYLOAD, Connection, frame, heard, said
-from durable_streams_cluster.transport.handshake import LANE, Accept, Identity, Reason, Refused, introduce, judge_dialer
+from durable_streams_cluster.transport.handshake import (
+    LANE,
+    NOT_JOINED,
+    Accept,
+    Identity,
+    Reason,
+    Refused,
+    introduce,
+    judge_dialer,
+)
 from durable_streams_cluster.transport.rpc_codec import Asked, said_from_wire, said_to_wire, wish_from_wire
 from durable_streams_cluster.transport.send_queue import Lane
 from durable_streams_proto.v1.peer_pb2 import (
@@ -34,10 +43,10 @@ log = logging.getLogger(__name__)
 QUESTIONS = (frames.INTRODUCE, frames.CHANGE, frames.REPORT)
 NOBODY = (NodeId(""), Lane.RAFT)
 STRANGER_S = 5.0
-"""Whoever has not said by then what it wants is in the way."""
+"""Time that a new connection has to send a handshake or an RPC request before it is closed."""
 
 OnPayload = Callable[[NodeId, int, bytes], None]
-"""Sender, its incarnation, payload. Called on the loop, in the order of each stream; must neither wait nor raise."""
+"""Receives the sender, its instance ID and the payload, in order per connection. Must not block or raise."""
 
 
 class PeerRpcHandler(Protocol):
@@ -57,7 +66,7 @@ class PeerRpcHandler(Protocol):
 
 
 class Listener:
-    """Of one node. Nothing is queued here: what is read is handed on at once."""
+    """Owner of a node's inbound peer connections. Payloads are dispatched immediately, without a queue."""
 
     def __init__(
         self,
@@ -71,7 +80,11 @@ class Listener:
         limits: PeerLimits,
         certificates: Certificates | None,
     ) -> None:
-        """``on_handshake`` gets each accepted peer that has an address. ``certificates``: None disables mTLS."""
+        """Create the listener without binding it.
+
+        ``on_handshake`` is called for each accepted peer that advertises an address. If ``certificates`` is None,
+        mutual TLS is disabled.
+        """
         self._certificates = certificates
         self.identity = identity
         self._address = address
@@ -81,37 +94,37 @@ class Listener:
         self._limits = limits
         self._on_handshake = on_handshake
         self._acceptors: list[Acceptor] = []
-        self._connections: set[_Incoming] = set()
-        self._streams: dict[tuple[NodeId, Lane], tuple[Identity, _Incoming]] = {}
+        self._connections: set[_InboundConnection] = set()
+        self._streams: dict[tuple[NodeId, Lane], tuple[Identity, _InboundConnection]] = {}
         self._complained: dict[str, str] = {}
         self.port = address.port
-        """The port asked for; after :meth:`start`, the real one."""
+        """The configured port, or the bound port after :meth:`start`."""
         self.rejected: Counter[str] = Counter()
-        """Streams that were refused, by reason."""
+        """Number of rejected handshakes, by reason."""
         self.received_bytes: defaultdict[NodeId, int] = defaultdict(int)
-        """Of payloads, by sender."""
+        """Payload bytes received, by sender."""
 
     @property
     def places(self) -> dict[NodeId, Address]:
-        """Where those listen whose streams are open here, as they say."""
+        """The peer addresses that the connected peers have advertised."""
         return {sender.node: parse_address(sender.address) for sender, _ in self._streams.values() if sender.address}
 
     @property
     def clients(self) -> dict[NodeId, str]:
-        """Where clients reach those whose streams are open here, as they say."""
+        """The client addresses that the connected peers have advertised."""
         return {sender.node: sender.clients for sender, _ in self._streams.values() if sender.clients}
 
     async def start(self) -> None:
-        """Bind and serve. Raises ConfigError when the address cannot be had."""
+        """Bind and accept connections. Raises ConfigError if the address is unavailable."""
         sockets = await listen("peer", self._address.host, self._address.port, lambda _: None)
         self.port = sockets[0].getsockname()[1]
-        made, certificates = partial(_Incoming, self, self._limits), self._certificates
+        made, certificates = partial(_InboundConnection, self, self._limits), self._certificates
         self._acceptors = [Acceptor("peer", each, made, secured=certificates, room=self._room) for each in sockets]
         for acceptor in self._acceptors:
             acceptor.start()
 
     async def stop(self) -> None:
-        """Close the port and every connection; nothing is handed on afterwards."""
+        """Close the port and all connections. No payload is dispatched afterwards."""
         for acceptor in self._acceptors:
             acceptor.close()
             await acceptor.settle()
@@ -123,28 +136,28 @@ class Listener:
         return PEER_CONNECTIONS - len(self._connections)
 
     def judge_again(self) -> None:
-        """Who belongs has changed: end the streams of those who would not be let in now."""
+        """Close the connections of peers that are no longer accepted. Call this after a membership change."""
         for key, (sender, connection) in list(self._streams.items()):
             if self._accept(sender) is not None:
                 del self._streams[key]
-                connection.end("it does not belong any more")
+                connection.end("peer is no longer a member")
 
-    # --------------------------------------------------------------------------------------- what connections ask for
+    # ------------------------------------------------------------------------------------------ connection callbacks
 
-    def opened(self, connection: "_Incoming") -> None:
-        """One more, or one too many."""
+    def opened(self, connection: "_InboundConnection") -> None:
+        """Register a new connection, and close it if it exceeds the connection limit."""
         self._connections.add(connection)
         if len(self._connections) > PEER_CONNECTIONS:
-            connection.end("there are too many connections")
+            connection.end("too many connections")
 
-    def closed(self, connection: "_Incoming") -> None:
-        """One less."""
+    def closed(self, connection: "_InboundConnection") -> None:
+        """Unregister a closed connection."""
         self._connections.discard(connection)
         if self._streams.get(connection.key, (None, None))[1] is connection:
             del self._streams[connection.key]
 
-    def greeted(self, connection: "_Incoming", words: list[tuple[str, str]]) -> bool:
-        """Somebody says who it is, and wants to send; False: it was refused."""
+    def greeted(self, connection: "_InboundConnection", words: list[tuple[str, str]]) -> bool:
+        """Validate a handshake and return whether it succeeded. On failure, reject the connection."""
         try:
             sender = judge_dialer(self.identity, self._accept, words)
             lane = _lane(words)
@@ -152,7 +165,7 @@ class Listener:
             self._complain(connection.host, refusal)
             connection.refuse(str(refusal))
             return False
-        # The newest stream is the one: that of a peer which lost its connection may be older than our knowing of it.
+        # The newest connection replaces the old one: a peer may reconnect before this node notices the disconnect.
         connection.key = sender.node, lane
         self._streams[connection.key] = sender, connection
         self._complained.pop(connection.host, None)
@@ -160,17 +173,21 @@ class Listener:
             self._on_handshake(sender)
         return True
 
-    def hand_on(self, connection: "_Incoming", payload: bytes) -> None:
-        """Something of a peer's."""
+    def hand_on(self, connection: "_InboundConnection", payload: bytes) -> None:
+        """Dispatch a payload, unless a newer connection has replaced this one."""
         sender, current = self._streams.get(connection.key, (None, None))
         if sender is None or current is not connection:
-            connection.end("it dialed again")
+            connection.end("replaced by a newer connection")
             return
         self.received_bytes[sender.node] += len(payload)
         self._on_payload(sender.node, sender.incarnation, payload)
 
     async def answer(self, question: int, body: bytes) -> bytes:
-        """What is asked beside the streams. Raises ValueError and Unavailable, whose words are the answer."""
+        """Execute an RPC and return the serialized response.
+
+        Raises:
+            ValueError, Unavailable: The request is rejected. The message is sent to the caller.
+        """
         try:
             match question:
                 case frames.INTRODUCE:
@@ -184,43 +201,45 @@ class Listener:
                 case frames.REPORT:
                     return self._rpc.report(NodeStatusRequest.FromString(body).cluster).SerializeToString()
                 case _:
-                    raise ValueError("this build does not know what is asked")
+                    raise ValueError(f"unsupported RPC kind {question}")
         except DecodeError as error:
-            raise ValueError(f"the question cannot be read: {error}") from error
+            raise ValueError(f"cannot decode RPC request: {error}") from error
 
     def _complain(self, host: str, refusal: Refused) -> None:
-        """Count a refusal, and say so once: whoever it is tries again every second."""
+        """Count a rejection. Log it only once per host, because the dialer keeps retrying."""
         self.rejected[refusal.reason.value] += 1
         if self._complained.get(host) == str(refusal):
             return
         if len(self._complained) >= PEER_CONNECTIONS:
             self._complained.clear()
         self._complained[host] = str(refusal)
-        log.warning("refused a peer from %s: %s", host, refusal)
+        # While a cluster starts, peers that finish bootstrapping first dial this node too early.
+        level = logging.INFO if str(refusal).endswith(NOT_JOINED) else logging.WARNING
+        log.log(level, "rejected peer handshake", extra={"fields": {"host": host, "error": str(refusal)}})
 
 
-class _Incoming(Connection):
-    """This end of a connection that somebody opened."""
+class _InboundConnection(Connection):
+    """The listener's end of a peer connection."""
 
     def __init__(self, listener: Listener, limits: PeerLimits) -> None:
         super().__init__(limits)
         self._listener = listener
         self.key = NOBODY
-        """Of the stream that this is, once it is one."""
+        """The peer and the lane, once the handshake has succeeded."""
         self._answering: asyncio.Task[None] | None = None
         self._patience: asyncio.TimerHandle | None = None
         self.host = ""
-        """Where the dialer is."""
+        """The remote host."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See ``Connection``."""
+        """Register the connection and start the handshake timeout."""
         super().connection_made(transport)
-        self.host = str((transport.get_extra_info("peername") or ("an address that is gone",))[0])
-        self._patience = asyncio.get_running_loop().call_later(STRANGER_S, self.end, "it did not say what it wants")
+        self.host = str((transport.get_extra_info("peername") or ("unknown",))[0])
+        self._patience = asyncio.get_running_loop().call_later(STRANGER_S, self.end, "handshake timed out")
         self._listener.opened(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """See ``Connection``."""
+        """Cancel any RPC in flight and unregister the connection."""
         super().connection_lost(exc)
         self._known()
         if self._answering is not None:
@@ -228,11 +247,11 @@ class _Incoming(Connection):
         self._listener.closed(self)
 
     def take(self, kind: int, body: bytes) -> None:
-        """See ``Connection``."""
+        """Handle a handshake or an RPC request as the first frame, and payloads after a handshake."""
         if self.key is not NOBODY and kind == PAYLOAD:
             self._listener.hand_on(self, body)
         elif self.key is not NOBODY or self._answering is not None:
-            raise ValueError(f"a frame of kind {kind} that nobody waits for")
+            raise ValueError(f"unexpected frame of kind {kind}")
         elif kind == HELLO:
             self._known()
             if self._listener.greeted(self, heard(body)):
@@ -242,19 +261,19 @@ class _Incoming(Connection):
             self._known()
             self._answering = asyncio.get_running_loop().create_task(self._answer(kind, body))
         else:
-            raise ValueError(f"it begins with a frame of kind {kind}")
+            raise ValueError(f"unexpected first frame of kind {kind}")
 
     async def _answer(self, question: int, body: bytes) -> None:
         try:
             answer = await self._listener.answer(question, body)
         except (ValueError, Unavailable) as error:
             self.refuse(str(error))
-        except Exception as error:  # Whoever asks is told, and not left to wait.
-            log.exception("a question of another node could not be answered")
-            self.refuse(f"this node failed: {type(error).__name__}")
+        except Exception as error:  # Always respond, so that the caller does not wait for its timeout.
+            log.exception("peer RPC failed")
+            self.refuse(f"internal error: {type(error).__name__}")
         else:
             self.write([frame(ANSWER, answer)])
-            self.end("it has its answer", now=False)  # Whoever stays on would take the place of a peer.
+            self.end("RPC complete", now=False)  # An idle connection would count against the connection limit.
 
     def _known(self) -> None:
         if self._patience is not None:
@@ -265,4 +284,4 @@ def _lane(words: list[tuple[str, str]]) -> Lane:
     try:
         return Lane(dict(words).get(LANE))
     except ValueError as error:
-        raise Refused(Reason.MALFORMED, "it does not say which stream this is") from error
+        raise Refused(Reason.MALFORMED, "handshake has no valid lane") from error

@@ -1,14 +1,14 @@
-"""Transport between nodes: carries opaque payloads to each peer, in order, without ever making the sender wait.
+"""The TCP peer transport. It delivers opaque payloads to each peer in order and never blocks the sender.
 
-Each node dials each peer twice (``dialer``) and takes what its peers open (``listener``). What the caller may
-rely on:
+Each node opens two connections to each peer, one per lane (``dialer``), and accepts the connections that its peers open
+(``listener``). The transport guarantees the following:
 
-* Payloads of one kind that arrive, arrive in the order sent, each at most once, from the incarnation that is named.
-* Nothing says that a payload arrived. After ``on_lost`` anything sent before may be gone: that of a stream that broke,
-  or of a queue that ran full. While no stream is open, ``send`` answers False: what is old when the peer comes back
-  would only be in the way.
-* Memory is bounded whatever a peer does (``PeerLimits``): by the queues here, one batch under way for each stream,
-  and what the kernel holds for it.
+* Payloads of one kind arrive in the order sent and at most once. Each is tagged with its sender's instance ID.
+* Delivery is not acknowledged. After ``on_lost``, any earlier payload may have been lost to a broken connection or a
+  full queue. While the peer is disconnected, ``send`` returns False instead of queueing, because stale payloads would
+  only delay new ones after it reconnects.
+* Memory is bounded by ``PeerLimits``, whatever a peer does. Each connection holds its send queue, one batch in flight,
+  and the kernel's buffer.
 """
 
 import asyncio
@@ -40,19 +40,19 @@ __all__ = [
 
 
 WORDS_BEHIND = 256 * KIB
-"""Bytes that may wait for a peer that is told something beside the log."""
+"""Broadcasts skip a peer whose Raft send queue holds at least this many bytes."""
 
 
 class LaneStatus(msgspec.Struct, frozen=True):
-    """How one of the two streams to a peer is doing."""
+    """The state of one of the two outbound connections to a peer."""
 
     address: str
     connected: bool
     queued_bytes: int
     dropped: int
-    """Payloads that were given to ``send`` and not sent, since the start."""
+    """Number of payloads passed to ``send`` and dropped, since startup."""
     last_error: str
-    """Why there is no stream; empty while there is one."""
+    """The reason why the connection is down. Empty while connected."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,10 +62,10 @@ class Handlers:
     Attributes:
         on_payload: A payload arrived.
         on_lost: Payloads sent to this peer may have been lost. Called in the next loop iteration, never from ``send``.
-        on_connected: A stream to this peer opened, so ``send`` accepts payloads again.
-        accept: Decides whether to talk to a peer. Called for both inbound and outbound connections.
+        on_connected: A connection to this peer opened, so ``send`` accepts payloads again.
+        accept: Validates a peer during the handshake, on both inbound and outbound connections.
         on_moved: A peer reported an address other than the one being dialed, or was not being dialed at all.
-        rpc: Answers one-shot RPCs.
+        rpc: Handles one-shot RPCs.
         on_stale_data_dir: A peer rejected this node, with the given reason, because its data directory was rolled back.
         on_removed: A peer rejected this node because it was removed from the cluster.
     """
@@ -81,17 +81,17 @@ class Handlers:
 
 
 class Peers:
-    """The other nodes. Everything runs on the loop of ``start``.
+    """Manager of the TCP connections to all peers. Use it only on the event loop that called ``start``.
 
     Args:
-        identity: Who this node is.
-        listen: Where peers reach it.
-        addresses: Its peers, without itself.
-        handlers: What to do about them.
-        metrics: Gets its series of peers here.
-        backoff: How attempts are spread.
-        limits: Bounds.
-        certificates: What nodes show to each other; None: they speak without encryption.
+        identity: This node's identity.
+        listen: The address of the peer listener.
+        addresses: The addresses of the peers, excluding this node.
+        handlers: Callbacks for transport events.
+        metrics: Receives the collector of the peer metrics.
+        backoff: The clock, jitter source and sleep function for reconnects.
+        limits: Size limits and timeouts.
+        certificates: Certificates for mutual TLS. None disables encryption.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class Peers:
         limits: PeerLimits | None = None,
         certificates: Certificates | None = None,
     ) -> None:
-        assert identity.node not in addresses, "a node is no peer of itself"
+        assert identity.node not in addresses, "a node cannot be its own peer"
         limits, backoff = limits or PeerLimits(), backoff or Backoff()
         self._addresses = dict(addresses)
         self._handlers = handlers
@@ -136,17 +136,17 @@ class Peers:
         self._dialers: dict[tuple[NodeId, Lane], Dialer] = {}
         self._running = False
         self._ending: set[asyncio.Task[None]] = set()
-        """Dialers of former peers."""
+        """Tasks that stop the dialers of former peers."""
         self._set(self._addresses)
         metrics.register(self._collect_metrics)
 
     @property
     def port(self) -> int:
-        """Where peers reach this node; the real port after :meth:`start`."""
+        """The port of the peer listener. After :meth:`start`, this is the bound port."""
         return self._listener.port
 
     async def start(self) -> None:
-        """Listen and dial. Raises ConfigError when the address cannot be had."""
+        """Start listening and dialing. Raises ConfigError if the address is unavailable."""
         await self._listener.start()
         self._running = True
         if self._dialing.identity.cluster_id:
@@ -154,19 +154,20 @@ class Peers:
                 dialer.start()
 
     def belong(self, identity: Identity, addresses: Mapping[NodeId, Address]) -> None:
-        """This node is of a cluster now, whose other members are at these addresses: dial them, and let them in."""
-        assert not self._dialers, "nobody is a peer of a node of no cluster"
+        """Set this node's identity after it has joined a cluster, then dial the other members and accept them."""
+        assert not self._dialers, "a node cannot have peers before it joins a cluster"
         self._listener.identity = identity
         self._dialing = replace(self._dialing, identity=identity)
         self.set_members(addresses)
 
     def set_members(self, addresses: Mapping[NodeId, Address]) -> None:
-        """Dial these from now on, and those who speak to this node; who is not to be believed any more does not.
+        """Dial these members and all peers with an inbound connection. Disconnect peers that are now rejected.
 
-        The latter where they say, and if they are in no membership that this node has come to: who joins learns of the
-        memberships one after the other, and the leader that sends them, and wants answers, may be in none but the last.
+        A peer with an inbound connection is dialed at its advertised address, even if it is not in ``addresses``. A
+        joining node replays past memberships in order, and the leader that waits for its replies may appear only in the
+        last one.
         """
-        assert self._dialing.identity.node not in addresses, "a node is no peer of itself"
+        assert self._dialing.identity.node not in addresses, "a node cannot be its own peer"
         assert len(addresses) <= MAX_PEERS
         if self._stopped:
             return
@@ -194,7 +195,7 @@ class Peers:
                     dialer.start()
 
     def found(self, peer: Identity) -> None:
-        """A peer that is believed says where it listens: one that was not heard of gets its answers, too."""
+        """Dial a validated peer at its advertised address, so that even an unknown peer receives replies."""
         if self._stopped:
             return
         address = parse_address(peer.address)
@@ -209,7 +210,7 @@ class Peers:
         self._handlers.on_moved(peer.node, peer.address)
 
     async def stop(self) -> None:
-        """End all streams, release the port. No callback is called from now on."""
+        """Close all connections and release the port. No callback runs after this call."""
         self._stopped = True
         ending = [*self._ending, *(dialer.stop() for dialer in self._dialers.values())]
         await asyncio.gather(self._listener.stop(), *ending)
@@ -218,14 +219,14 @@ class Peers:
         self._reports.clear()
 
     def send(self, to: NodeId, payload: bytes, kind: Kind) -> bool:
-        """Queue a payload; returns at once.
+        """Queue a payload without blocking.
 
         Returns:
-            Whether it was taken. False: there is no such peer, no stream is open, or the queue is full (then
-            ``on_lost`` follows, once until it has drained).
+            Whether the payload was accepted. False if the peer is unknown or disconnected, or if its queue is full. A
+            full queue triggers ``on_lost``, only once until the queue has drained.
 
         Raises:
-            ValueError: The payload is larger than ``PeerLimits`` lets one of its kind be.
+            ValueError: The payload exceeds the ``PeerLimits`` size limit for its kind.
         """
         dialer = self._dialers.get((to, kind.lane))
         return dialer is not None and dialer.send(payload, kind)
@@ -237,7 +238,7 @@ class Peers:
                 dialer.send(payload, Kind.RAFT)
 
     def readdress(self, node: NodeId, address: Address) -> None:
-        """Dial ``node`` elsewhere from now on. Raises KeyError when there is no such peer."""
+        """Dial ``node`` at a new address. Raises KeyError if the peer is unknown."""
         if self._addresses[node] != address:
             self._addresses[node] = address
             for lane in Lane:
@@ -245,25 +246,25 @@ class Peers:
 
     @property
     def addresses(self) -> Mapping[NodeId, Address]:
-        """Where each peer is dialed."""
+        """The address at which each peer is dialed."""
         return dict(self._addresses)
 
     @property
     def places(self) -> Mapping[NodeId, Address]:
-        """Where those listen who speak to this node, as they say themselves."""
+        """The peer addresses that peers with an inbound connection have advertised."""
         return self._listener.places
 
     @property
     def clients(self) -> Mapping[NodeId, str]:
-        """Where clients reach those who speak to this node, as they say themselves."""
+        """The client addresses that peers with an inbound connection have advertised."""
         return self._listener.clients
 
     def is_connected(self, node: NodeId) -> bool:
-        """Whether messages of Raft reach this peer."""
+        """Return whether the Raft connection to ``node`` is open."""
         return (node, Lane.RAFT) in self._dialers and self._dialers[node, Lane.RAFT].connected
 
     def status(self) -> dict[NodeId, dict[Lane, LaneStatus]]:
-        """How the streams to each peer are doing."""
+        """Return the state of every outbound connection, by peer and lane."""
         return {node: {lane: self._lane_status(node, lane) for lane in Lane} for node in self._addresses}
 
     def _lane_status(self, node: NodeId, lane: Lane) -> LaneStatus:
@@ -288,7 +289,7 @@ class Peers:
         yield counter("peer_rejected", "Inbound peer streams rejected, by reason.", self._listener.rejected, "reason")
 
     def _lost(self, node: NodeId) -> None:
-        """Report it with the next turn of the loop: whoever sends is in the midst of something, and may send more."""
+        """Schedule ``on_lost`` for the next loop iteration, so that it never re-enters a caller of ``send``."""
         if node not in self._reports and not self._stopped:
             self._reports[node] = asyncio.get_running_loop().call_soon(self._report, node)
 

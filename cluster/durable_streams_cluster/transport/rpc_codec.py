@@ -1,4 +1,4 @@
-"""What nodes say of themselves and ask of a leader, to protobuf and back. Pure; what cannot be is refused."""
+"""Conversion of peer RPC messages to and from protobuf, with validation. This module performs no I/O."""
 
 from collections.abc import Iterable
 
@@ -12,7 +12,7 @@ from durable_streams_proto.v1 import peer_pb2 as pb
 
 
 class Transfer(str):
-    """Let this node lead; empty: whoever has most."""
+    """A request to transfer leadership to the named node. If empty, to the most up-to-date voter."""
 
     __slots__ = ()
 
@@ -21,7 +21,7 @@ Asked = Wish | Transfer
 
 
 def said_to_wire(said: Said) -> pb.BootstrapStatus:
-    """See :func:`said_from_wire`."""
+    """Convert bootstrap information to protobuf."""
     return pb.BootstrapStatus(
         node=said.node,
         instance_id=said.incarnation,
@@ -34,9 +34,9 @@ def said_to_wire(said: Said) -> pb.BootstrapStatus:
 
 
 def said_from_wire(message: pb.BootstrapStatus) -> Said:
-    """What a node says of itself. Raises ValueError for what no node says."""
+    """Convert bootstrap information from protobuf. Raises ValueError if it is invalid."""
     if message.cluster and not is_cluster(message.cluster):
-        raise ValueError("the cluster has no name")
+        raise ValueError("invalid cluster ID")
     return Said(
         _node(message.node),
         _incarnation(message.instance_id),
@@ -49,17 +49,17 @@ def said_from_wire(message: pb.BootstrapStatus) -> Said:
 
 
 def members_to_wire(members: Iterable[Member]) -> list[pb.Member]:
-    """See :func:`members_from_wire`."""
+    """Convert members to protobuf."""
     return [_member_to_wire(each) for each in members]
 
 
 def members_from_wire(members: Iterable[pb.Member]) -> tuple[Member, ...]:
-    """Members of a cluster. Raises ValueError for what no member is."""
+    """Convert members from protobuf. Raises ValueError if one is invalid."""
     return tuple(map(_member, members))
 
 
 def wish_to_wire(wish: Asked, cluster: str, *, handed_on: bool = False) -> pb.MemberChangeRequest:
-    """See :func:`wish_from_wire`; ``cluster`` is the asker's."""
+    """Convert a membership request to protobuf. ``cluster`` is the caller's cluster ID."""
     request = pb.MemberChangeRequest(cluster=cluster, forwarded=handed_on)
     match wish:
         case Join(member):
@@ -78,7 +78,7 @@ def wish_to_wire(wish: Asked, cluster: str, *, handed_on: bool = False) -> pb.Me
 
 
 def wish_from_wire(request: pb.MemberChangeRequest) -> Asked:
-    """What is asked for. Raises ValueError for what this build does not know, or nobody can mean."""
+    """Convert a membership request from protobuf. Raises ValueError if it is invalid or unsupported."""
     match request.WhichOneof("change"):
         case "join":
             return Join(_member(request.join))
@@ -93,7 +93,7 @@ def wish_from_wire(request: pb.MemberChangeRequest) -> Asked:
         case "transfer":
             return Transfer(_node(request.transfer) if request.transfer else "")
         case _:
-            raise ValueError("this build does not know what is asked for")
+            raise ValueError("unsupported membership change")
 
 
 def _member_to_wire(member: Member) -> pb.Member:
@@ -113,13 +113,13 @@ def _member(message: pb.Member) -> Member:
 
 def _node(name: str) -> NodeId:
     if not is_node(name):
-        raise ValueError("a node has no name, or one that no node has")
+        raise ValueError("invalid node name")
     return NodeId(name)
 
 
 def _incarnation(number: int) -> int:
     if not 0 < number < 2**63:
-        raise ValueError("a node has no incarnation")
+        raise ValueError(f"invalid instance ID {number}")
     return number
 
 

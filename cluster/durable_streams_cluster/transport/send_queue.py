@@ -1,4 +1,4 @@
-"""What waits to be sent on one stream to one peer: bounded, heartbeats first, several payloads at a time."""
+"""The bounded send queue of one peer connection. It sends heartbeats first and batches payloads."""
 
 from collections import deque
 from enum import Enum
@@ -7,32 +7,37 @@ from durable_streams_cluster.common.limits import PeerLimits
 
 
 class Lane(Enum):
-    """One of the two streams to a peer."""
+    """One of the two connections to a peer. Bulk data has its own, so that it cannot delay Raft messages."""
 
     RAFT = "raft"
     BULK = "bulk"
 
 
 class Kind(Enum):
-    """How a payload travels."""
+    """The traffic class of a payload, which determines its lane and priority."""
 
     HEARTBEAT = "heartbeat"
-    """Before everything else, on the Raft stream; when many wait, only the newest are kept. May overtake."""
+    """Sent on the Raft lane, ahead of all queued payloads. If too many are queued, the oldest are dropped."""
     RAFT = "raft"
-    """On the Raft stream, in order."""
+    """Sent in order on the Raft lane."""
     BULK = "bulk"
-    """On the stream of its own for what is large, in order."""
+    """Sent in order on the bulk lane."""
 
     @property
     def lane(self) -> Lane:
-        """The stream it travels on."""
+        """The lane that carries this kind of payload."""
         return Lane.BULK if self is Kind.BULK else Lane.RAFT
 
 
 class Outbox:
-    """The queue of one stream. Once full it takes nothing until half of it is gone: what is lost is lost in one piece.
+    """The send queue of one connection.
 
-    ``dropped`` counts payloads that were given and will not be sent, ``queued_bytes`` what waits.
+    After an overflow, the queue rejects everything except heartbeats until it is half empty. The dropped payloads
+    therefore form one contiguous gap.
+
+    Attributes:
+        queued_bytes: Total size of the queued payloads.
+        dropped: Number of payloads that were dropped instead of sent.
     """
 
     __slots__ = ("_heartbeats", "_limits", "_max_bytes", "_max_payload", "_payloads", "dropped", "full", "queued_bytes")
@@ -47,16 +52,20 @@ class Outbox:
         self.queued_bytes = 0
         self.dropped = 0
         self.full = False
-        """It overflowed and has not drained since."""
+        """Whether the queue has overflowed and not yet drained to half its capacity."""
 
     def __len__(self) -> int:
-        """How many payloads wait."""
+        """Return the number of queued payloads."""
         return len(self._heartbeats) + len(self._payloads)
 
     def put(self, payload: bytes, kind: Kind) -> bool:
-        """Queue ``payload``; False when there is no room. Raises ValueError for one that never fits its stream.
+        """Queue ``payload``, or return False if the queue is full.
 
-        The last one may go beyond: were a large one refused because a small one waits, nothing large might ever leave.
+        The last accepted payload may exceed the queue's capacity. Otherwise a steady flow of small payloads could
+        starve large ones.
+
+        Raises:
+            ValueError: The payload exceeds the size limit for its kind.
         """
         self.check(payload, kind)
         if kind is Kind.HEARTBEAT:
@@ -75,13 +84,13 @@ class Outbox:
         return True
 
     def check(self, payload: bytes, kind: Kind) -> None:
-        """Raise ValueError for a payload that is larger than its kind may be: whoever made it broke ``PeerLimits``."""
+        """Raise ValueError if the payload exceeds the size limit for its kind, which is a bug in the caller."""
         bound = self._limits.heartbeat_bytes if kind is Kind.HEARTBEAT else self._max_payload
         if len(payload) > bound:
-            raise ValueError(f"a {kind.value} payload of {len(payload)} bytes; at most {bound} can be sent")
+            raise ValueError(f"{kind.value} payload of {len(payload)} bytes exceeds the limit of {bound} bytes")
 
     def take(self) -> list[bytes]:
-        """Remove and return what leaves next, in order; empty when nothing waits."""
+        """Remove and return the next batch, in send order. The batch is empty if the queue is."""
         limits, payloads = self._limits, self._payloads
         taken = list(self._heartbeats)
         room = (limits.urgent_bytes if taken else limits.batch_bytes) - sum(map(len, taken))
@@ -96,7 +105,7 @@ class Outbox:
         return taken
 
     def clear(self) -> None:
-        """Drop everything: nobody is there to take it."""
+        """Drop all queued payloads and count them as dropped."""
         self.dropped += len(self)
         self._heartbeats.clear()
         self._payloads.clear()

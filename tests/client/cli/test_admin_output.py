@@ -16,7 +16,7 @@ n2    voter                   -         unreachable  10.0.0.2:4439   -     -    
 n3    learner (auto-promote)  follower  not ready    [fd00::3]:4439  7     1      900   900        880      304  none                    0.1.0
 
 n2 is unreachable: 10.0.0.2:4439: no answer within 2 s
-n3 is not ready: leader: follower in term 7, led by nobody
+n3 is not ready: leader: follower in term 7, no leader
 """
 MEMBERS = """\
 NODE  MEMBER                  ADDRESS         INSTANCE ID

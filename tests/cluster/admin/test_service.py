@@ -107,7 +107,7 @@ def test_who_was_a_member_already_may_be_asked_for_again() -> None:
 
 def test_what_nobody_can_mean() -> None:
     for request in (MemberChangeRequest(), MemberChangeRequest(remove=""), MemberChangeRequest(promote="no name")):
-        with pytest.raises(ValueError, match=r"node has no name|does not know what is asked"):
+        with pytest.raises(ValueError, match=r"invalid node name|unsupported membership change"):
             ask(Endpoint(result=MemberChangeResponse.DONE), request)
 
 

@@ -42,7 +42,7 @@ def test_members_are_seen_go_come_and_lead(tmp_path: Path) -> None:
         assert admin(targets, "remove", leader).startswith(f"{leader} was removed from the cluster")
         left = [name for name in cluster.names if name != leader]
         rest = [target for name, target in zip(cluster.names, targets, strict=True) if name != leader]
-        assert "no member has this name. Next step: see who" in admin(rest, "remove", leader, code=1)
+        assert "no member has this name. Next step: list the members" in admin(rest, "remove", leader, code=1)
         members = json.loads(admin(targets, "members", "-o", "json"))
         assert [row["node"] for row in members["members"]] == left
         assert members["cluster"] == status["cluster"]
@@ -52,7 +52,7 @@ def test_members_are_seen_go_come_and_lead(tmp_path: Path) -> None:
         assert admin(rest, "transfer", other).startswith(f"{other} is the leader in term ")
         assert admin(rest, "transfer").startswith(f"{leads} is the leader in term ")
         said = admin(rest, "transfer", leader, code=1)
-        assert f"{leader} does not take over: it has to be a voter" in said
+        assert f"leadership transfer to {leader} failed: the transferee must be a reachable voter" in said
 
         a_node_that_cannot_ask_is_taken_in(rest, tmp_path / "n4")
 
@@ -60,7 +60,7 @@ def test_members_are_seen_go_come_and_lead(tmp_path: Path) -> None:
 def report_is_for_the_same_cluster_only(peer: str, cluster: str) -> None:
     contacts = PeerRpcClient(PeerLimits())
     assert asyncio.run(contacts.report(peer, cluster)).node == "n1"
-    with pytest.raises(ConnectionError, match=f"this is a node of cluster {cluster}"):
+    with pytest.raises(ConnectionError, match=f"this node belongs to cluster {cluster}"):
         asyncio.run(contacts.report(peer, "c-2"))
 
 
@@ -87,7 +87,7 @@ def a_node_that_cannot_ask_is_taken_in(targets: list[str], folder: Path) -> None
 def until_it_waits(server: Server) -> None:
     """Wait until the node's gRPC listener reports that it has not joined a cluster."""
     target = f"{LOOPBACK}:{server.ports['grpc']}"
-    while "this node has not joined a cluster yet: cannot join by" not in admin([target], "status", code=1):
+    while "this node has not joined a cluster yet: cannot join via" not in admin([target], "status", code=1):
         assert server.process is not None
         assert server.process.running
 
@@ -97,6 +97,6 @@ def test_a_node_in_memory_says_how_it_is_and_stays_alone() -> None:
         target = f"{LOOPBACK}:{server.ports['grpc']}"
         (row,) = json.loads(admin([target], "status", "-o", "json"))["members"]
         assert (row["node"], row["role"], row["ready"], row["disk_size_bytes"]) == ("n1", "leader", True, 0)
-        assert "stays alone" in admin([target], "remove", "n1", code=1)
+        assert "cannot have peers" in admin([target], "remove", "n1", code=1)
         assert server.process is not None
         assert f" grpc={target} " in server.process.ready_line

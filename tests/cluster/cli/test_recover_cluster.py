@@ -84,7 +84,7 @@ def not_ready(server: Server) -> str:
         with contextlib.suppress(httpx.TransportError):
             answer = httpx.get(f"{server.ops_url}/readyz")
             assert answer.status_code == 503, answer.text
-            if "it starts" not in answer.text:
+            if "cluster: starting" not in answer.text:
                 return answer.text
         with contextlib.suppress(AssertionError):
             server.process.wait_line("ready ", 0.1)
@@ -158,17 +158,17 @@ def nobody_invents_anything(servers: dict[str, Server]) -> None:
             stack.enter_context(serving(each))
         for name in ("n2", "n3"):
             said = not_ready(servers[name])
-            assert "[-]cluster: asks to be taken in anew (" in said
-            assert "for its store cannot be used: " in said
+            assert "[-]cluster: waiting to rejoin the cluster (" in said
+            assert "because the store is corrupt: " in said
             assert "see durable-streams admin recover" in said
             assert said.count("Next step: ") == 1, "the advice for a standalone node would harm a cluster member"
             process = servers[name].process
             assert process is not None
-            assert "this node needs repair: " in process.errors
+            assert "store is corrupt and needs repair error=" in process.errors
             assert "preserve this directory" not in process.errors
             assert f"asks {LOOPBACK}:{servers['n1'].ports['peer']}" in process.errors
         said = not_ready(servers["n1"])
-        assert "led by nobody (a majority of n1, n2, n3 is needed). Next step: " in said
+        assert "no leader (a majority of n1, n2, n3 is needed). Next step: " in said
         assert "see durable-streams admin recover" in said
     for name in ("n2", "n3"):
         data = servers[name].folder / "data"
@@ -230,6 +230,6 @@ def an_old_directory_is_of_another_cluster(servers: dict[str, Server]) -> None:
         said = not_ready(old)
         while "this is cluster" not in said:
             said = not_ready(old)
-        assert "for its store cannot be used: " in said
+        assert "because the store is corrupt: " in said
     assert (old.folder / "data" / "needs-repair").exists()
     assert not list((old.folder / "data").glob("damaged-*"))

@@ -240,10 +240,10 @@ def test_operators_are_told_once_and_what_to_do(caplog: pytest.LogCaptureFixture
 def test_a_peer_says_so_and_whoever_asks_for_a_change_hears_of_it() -> None:
     async def play() -> None:
         async with place(None) as made:
-            assert "ask again in a moment" in (await made.change(Remove(N2))).message
+            assert "retry shortly" in (await made.change(Remove(N2))).message
             made.node.transport._told_removed(N3)
             assert made.driver.removed_by == [NodeId("n3")]
-            assert (await made.change(Remove(N1))).message == "removed, says n3"
+            assert (await made.change(Remove(N1))).message == "removed according to n3"
         made.node.transport._told_removed(N2)
         assert made.driver.removed_by == [N3], "reports after shutdown should be ignored"
 

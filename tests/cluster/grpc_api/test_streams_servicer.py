@@ -345,7 +345,7 @@ def test_clients_are_told_which_nodes_there_are_and_who_leads_until_the_node_goe
                 watch(LeaderChanged(None, Term(9)))
             assert [member.target for member in (await call.read()).nodes] == ["10.0.0.1:2"]
             it.calls.drain()
-            with pytest.raises(grpc.aio.AioRpcError, match="ask another one"):
+            with pytest.raises(grpc.aio.AioRpcError, match="retry on another node"):
                 await call.read()
 
     run(scenario())

@@ -1,4 +1,4 @@
-"""A node among others, but for what is behind its driver: that remembers what it is asked for."""
+"""A cluster member with a real peer endpoint and membership manager, but a fake driver and RPC client."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -35,7 +35,7 @@ STORED = StoredIdentity(N1, 1, "c-1", THREE, begun=True, others=((N2, "127.0.0.1
 
 
 class Core:
-    """What is known of the group; as a test says."""
+    """The Raft state that the fake driver reports. Tests set it directly."""
 
     def __init__(self, leader: NodeId | None) -> None:
         self.membership = self.applied_membership = Membership(THREE)
@@ -44,7 +44,7 @@ class Core:
 
 
 class Driver:
-    """Remembers the changes it is asked for."""
+    """A driver that records the requests that it receives."""
 
     def __init__(self, leader: NodeId | None) -> None:
         self.core = Core(leader)
@@ -67,7 +67,7 @@ class Driver:
             leader=self.core.leader,
             membership=self.core.membership,
             removed_instances=self.core.applied_membership.removed,
-            removal_notice=f"removed, says {self.removed_by[0]}" if self.removed_by else "",
+            removal_notice=f"removed according to {self.removed_by[0]}" if self.removed_by else "",
         )
 
     def check_peer(self, node: NodeId, *, instance_id: int, startup_state: Begun, feature_level: int) -> str | None:
@@ -99,16 +99,16 @@ class Driver:
 
 
 class Contacts:
-    """Remembers who is asked for what; answers as a test says."""
+    """An RPC client that records membership requests and returns a configurable response."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[str, Asked, str, bool]] = []
         self.answer: MemberChangeResponse | ConnectionError = MemberChangeResponse(
-            result=MemberChangeResponse.DONE, message="there"
+            result=MemberChangeResponse.DONE, message="from the leader"
         )
 
     async def introduce(self, address: str, said: Said) -> Said:
-        raise ConnectionError(f"{address}: nobody")
+        raise ConnectionError(f"{address}: connection refused")
 
     async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
         self.asked.append((address, wish, cluster, handed_on))
@@ -122,7 +122,7 @@ def _listening(identity: Identity, handlers: Handlers) -> Peers:
 
 
 class Place:
-    """A node of three, but for what is behind its driver."""
+    """Node n1 of a three-node cluster, with a fake driver."""
 
     def __init__(self, leader: NodeId | None, stored: StoredIdentity = STORED) -> None:
         self.driver = Driver(leader)

@@ -1,4 +1,4 @@
-"""A node that waits to join and cannot reach anybody: an operator has it taken in, and it is told."""
+"""Tests for a joining node that cannot reach any member and is added by an operator instead."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ N4 = Member(NodeId("n4"), 4, "d:4439", voter=False, rises=True)
 
 
 class Nobody:
-    """Whoever is asked does not answer."""
+    """An RPC client for which every call fails."""
 
     async def introduce(self, address: str, said: Said) -> Said:
         raise ConnectionError(address)
@@ -39,23 +39,23 @@ def said(*members: Member, cluster: str = "c-1") -> Said:
 
 
 def test_it_is_a_member_once_it_is_told_so() -> None:
-    async def play() -> None:
+    async def main() -> None:
         kept: list[StoredIdentity] = []
         birth = waiting(kept)
         joining = asyncio.create_task(birth.run("d:4439", {}, ["a:4439"]))
         await settle()
-        assert birth.waits_for == "cannot join by a:4439: no route"
+        assert birth.waits_for == "cannot join via a:4439: no route"
         told = said_from_wire(said_to_wire(said(N1, N4)))
-        assert birth.introduced(told) == Said(NodeId("n4"), 4), "it is not one before that is on its disk"
+        assert birth.introduced(told) == Said(NodeId("n4"), 4), "membership must not be reported before it is persisted"
         await asyncio.wait_for(joining, 60)
         assert kept == [StoredIdentity(NodeId("n4"), 4, "c-1", begun=True, others=((N1.node, N1.address),))]
         assert birth._members == {"n1": "a:4439", "n4": "d:4439"}
 
-    simulate(play)
+    simulate(main)
 
 
 @pytest.mark.parametrize(
-    "told",
+    "info",
     [
         said(),
         said(N1),
@@ -63,18 +63,18 @@ def test_it_is_a_member_once_it_is_told_so() -> None:
         said(N1, Member(NodeId("n5"), 4, "d:4439")),
         said(N1, N4, cluster=""),
     ],
-    ids=["an introduction", "others", "another directory", "another name", "no cluster"],
+    ids=["no members", "other members only", "different instance ID", "different name", "no cluster"],
 )
-def test_nothing_else_makes_it_one(told: Said) -> None:
-    async def play() -> None:
+def test_nothing_else_makes_it_one(info: Said) -> None:
+    async def main() -> None:
         kept: list[StoredIdentity] = []
         birth = waiting(kept)
         joining = asyncio.create_task(birth.run("d:4439", {}, ["a:4439"]))
         await settle()
-        birth.introduced(told)
+        birth.introduced(info)
         await asyncio.sleep(5)
         assert not joining.done()
         assert kept == []
         joining.cancel()
 
-    simulate(play)
+    simulate(main)

@@ -1,4 +1,4 @@
-"""A cluster whose nodes have all moved finds itself where it was told that somebody listens."""
+"""Tests for rediscovering members through seed addresses after all nodes have moved."""
 
 import asyncio
 from collections.abc import Mapping
@@ -20,7 +20,7 @@ OLD = {N2: parse_address("old:2"), N3: parse_address("old:3")}
 
 
 class Peers:
-    """As much of ``Peers`` as is looked at."""
+    """The subset of the peer transport that discovery uses."""
 
     def __init__(self, addresses: Mapping[NodeId, Address] = OLD) -> None:
         self.addresses = dict(addresses)
@@ -45,11 +45,11 @@ class Contacts:
         assert said == OWN
         self.asked.append(address)
         if address not in self.listening:
-            raise ConnectionError(f"{address}: nobody listens")
+            raise ConnectionError(f"{address}: connection refused")
         return self.listening[address]
 
     async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
-        raise AssertionError(f"{address} is only to say who it is")
+        raise AssertionError(f"discovery must not request a membership change from {address}")
 
 
 def look(told: list[str], contacts: Contacts, peers: Peers) -> asyncio.Task[None]:
@@ -67,23 +67,23 @@ def look(told: list[str], contacts: Contacts, peers: Peers) -> asyncio.Task[None
 
 
 def test_members_are_found_where_they_are_now() -> None:
-    async def play() -> None:
+    async def main() -> None:
         contacts = Contacts({"new:2": Said(N2, 2, "c-1", begun=True)})
         peers = Peers()
         seeking = look(["new:2", "new:3"], contacts, peers)
         await asyncio.sleep(10)
         assert peers.founds == [Identity("c-1", N2, 2, "new:2")]
         assert contacts.asked.count("new:2") == 1
-        assert 8 <= contacts.asked.count("new:3") <= 12, "it may come yet"
+        assert 8 <= contacts.asked.count("new:3") <= 12, "an unreachable seed must be retried"
         contacts.listening["new:3"] = Said(N3, 3, "c-1", begun=True)
         await seeking
         assert peers.founds[1:] == [Identity("c-1", N3, 3, "new:3")]
 
-    simulate(play)
+    simulate(main)
 
 
 def test_nobody_is_asked_who_is_where_it_was() -> None:
-    async def play() -> None:
+    async def main() -> None:
         contacts, peers = Contacts({}), Peers()
         await look(["old:3", "old:2"], contacts, peers)
         await look([], contacts, peers)
@@ -91,11 +91,11 @@ def test_nobody_is_asked_who_is_where_it_was() -> None:
         await look(["new:2"], contacts, peers)
         assert not contacts.asked
 
-    simulate(play)
+    simulate(main)
 
 
 def test_it_ends_when_all_are_reached() -> None:
-    async def play() -> None:
+    async def main() -> None:
         contacts, peers = Contacts({}), Peers()
         seeking = look(["new:2"], contacts, peers)
         await asyncio.sleep(5)
@@ -104,22 +104,22 @@ def test_it_ends_when_all_are_reached() -> None:
         await seeking
         assert not peers.founds
 
-    simulate(play)
+    simulate(main)
 
 
 def test_who_knows_nobody_is_told_of_a_member() -> None:
-    """It joined, and ended before it had learnt anything; and it moved, so that nobody finds it."""
+    """The node joined, stopped before it received the log, and then moved, so no member can dial it."""
 
-    async def play() -> None:
+    async def main() -> None:
         peers = Peers({})
         await look(["any:1"], Contacts({"any:1": Said(N3, 3, "c-1", begun=True)}), peers)
         assert peers.founds == [Identity("c-1", N3, 3, "any:1")]
 
-    simulate(play)
+    simulate(main)
 
 
 def test_nobody_is_believed_for_being_there() -> None:
-    async def play() -> None:
+    async def main() -> None:
         contacts = Contacts(
             {
                 "itself:1": Said(N1, 1, "c-1", begun=True),
@@ -140,31 +140,31 @@ def test_nobody_is_believed_for_being_there() -> None:
         await seeking
         assert peers.founds == [Identity("c-1", N3, 3, "empty:3")]
 
-    simulate(play)
+    simulate(main)
 
 
 def test_another_cluster_at_an_address_that_was_given_is_minded_until_it_is_gone(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async def play() -> None:
+    async def main() -> None:
         contacts, peers = Contacts({"other:3": Said(N3, 3, "c-2", begun=True)}), Peers()
         seeking = look(["other:3"], contacts, peers)
         await asyncio.sleep(10)
-        assert set(peers.minded) == {caplog.records[0].message}
-        contacts.listening["other:3"] = Said(N3, 33, "c-1", begun=True)  # It was emptied, and has joined.
+        assert set(peers.minded) == {caplog.records[0].fields["error"]}  # type: ignore[attr-defined]
+        contacts.listening["other:3"] = Said(N3, 33, "c-1", begun=True)  # The node was wiped and has joined.
         await seeking
         assert not peers.minded[-1]
 
-    simulate(play)
-    (said,) = (each.message for each in caplog.records)
-    assert "other:3, which this node was told of, is of cluster c-2, and this one of c-1" in said
+    simulate(main)
+    (error,) = (record.fields["error"] for record in caplog.records)  # type: ignore[attr-defined]
+    assert "seed address other:3 belongs to cluster c-2, but this node belongs to cluster c-1" in error
 
 
 def test_a_member_that_is_reached_elsewhere_stays_there() -> None:
-    async def play() -> None:
+    async def main() -> None:
         peers = Peers()
         peers.connected = {N2}
         await look(["new:2"], Contacts({"new:2": Said(N2, 2, "c-1", begun=True)}), peers)
         assert not peers.founds
 
-    simulate(play)
+    simulate(main)

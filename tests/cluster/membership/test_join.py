@@ -1,4 +1,4 @@
-"""Nodes begin a cluster or join one, over contacts that are calls, on simulated time: what is on disk, and when."""
+"""Tests for bootstrap and join, with in-process RPCs and simulated time. They check what is persisted, and when."""
 
 import asyncio
 import contextlib
@@ -22,18 +22,18 @@ from tests.support.virtual_time_node import simulate
 N1, N2, N3, N4 = (NodeId(f"n{number}") for number in range(1, 5))
 INITIAL = {N1: "host:1", N2: "host:2", N3: "host:3"}
 WRITE_S = 0.01
-"""A disk takes so long."""
+"""Duration of one simulated disk write."""
 
 
 class Net:
-    """Whoever listens is asked by a call; a node that is down, or never was, is no connection."""
+    """An in-process RPC network. A call to an address without a running node raises ConnectionError."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, Node] = {}
         self.said: list[Said] = []
-        """What each node said of itself, asking or answering."""
+        """Every piece of bootstrap information that was sent in a request or a response."""
         self.asked: list[tuple[str, Asked, str]] = []
-        """Changes: where, what, and of which cluster."""
+        """The address, request and cluster ID of every membership request."""
         self.leads: Callable[[str, Join], MemberChangeResponse] = lambda address, join: MemberChangeResponse(
             result=MemberChangeResponse.NO_LEADER, message="no leader"
         )
@@ -59,16 +59,16 @@ class Net:
         for node in self.nodes.values():
             if node.disk.incarnation == said.incarnation:
                 on_disk = [(each.record, each.begun) for each in (node.first, *node.writes)]
-                assert (said.record, said.begun) in on_disk, f"{said} is said, and not on disk"
+                assert (said.record, said.begun) in on_disk, f"{said} was sent before it was persisted"
 
     def _at(self, address: str) -> "Node":
         if address not in self.nodes:
-            raise ConnectionError(f"{address}: nobody listens")
+            raise ConnectionError(f"{address}: connection refused")
         return self.nodes[address]
 
 
 class Node:
-    """A directory, and the process over it, which may be killed and started again."""
+    """A simulated data directory and its process, which can be killed and restarted."""
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ class Node:
         self.disk = self.first = StoredIdentity(name, incarnation)
         self.writes: list[StoredIdentity] = []
         self.dies_in_write = 0
-        """At this write the process is killed before anything is stored."""
+        """The number of the write (from 1) at which the process crashes before storing anything. 0 means never."""
 
     def start(self) -> "Node":
         self.birth = ClusterJoiner(stored=self.disk, persist=self._keep, rpc=self.net)
@@ -131,7 +131,7 @@ def three(net: Net) -> list[Node]:
 
 
 def led_by(leader: Node, *members: Member) -> Callable[[str, Join], MemberChangeResponse]:
-    """The leader takes whoever asks, once."""
+    """Return a join handler that adds every node that requests it, idempotently."""
     known = {each.node: each for each in members or leader.disk.record}
 
     def take(_: str, wish: Join) -> MemberChangeResponse:
@@ -143,7 +143,7 @@ def led_by(leader: Node, *members: Member) -> Callable[[str, Join], MemberChange
 
 
 def test_a_node_that_was_told_of_nobody_begins_alone() -> None:
-    async def play() -> None:
+    async def main() -> None:
         for initial in ({}, {N1: "host:1"}):
             node = Node(Net(), N1, 7, initial)
             await node.start().running
@@ -152,11 +152,11 @@ def test_a_node_that_was_told_of_nobody_begins_alone() -> None:
             assert node.birth._members == {}
             assert node.birth.introduced(Said(N2, 2)).begun
 
-    simulate(play)
+    simulate(main)
 
 
 def test_three_begin_together() -> None:
-    async def play() -> None:
+    async def main() -> None:
         nodes = [node.start() for node in three(Net())]
         await born(*nodes)
         record = tuple(Member(name, number, INITIAL[name]) for number, name in enumerate(INITIAL, 1))
@@ -167,29 +167,29 @@ def test_three_begin_together() -> None:
             assert node.birth._members == INITIAL
             assert node.birth.waits_for == ""
 
-    simulate(play)
+    simulate(main)
 
 
 def test_one_that_is_late_is_waited_for_by_name() -> None:
-    async def play() -> None:
+    async def main() -> None:
         net = Net()
         one, two, three_ = three(net)
         async with of(one, two, three_):
             one.start(), two.start()
             await asyncio.sleep(120)
-            assert len(net.said) < 120 / RETRY_S * 8, "they do not ask without a pause, either"
-            assert one.birth.waits_for == two.birth.waits_for == "waits for n3 to begin the cluster"
+            assert len(net.said) < 120 / RETRY_S * 8, "waiting nodes must pause between requests"
+            assert one.birth.waits_for == two.birth.waits_for == "waiting for n3 to bootstrap the cluster"
             assert not one.writes + two.writes
             await born(one, two, three_.start())
             assert one.disk.cluster == two.disk.cluster == three_.disk.cluster
 
-    simulate(play)
+    simulate(main)
 
 
 def test_nothing_is_said_that_is_not_on_disk() -> None:
-    """``Net`` sees to it with each word that is said in any test here; this is that it has something to see."""
+    """``Net`` checks this invariant in every test. This test shows that the check covers every state."""
 
-    async def play() -> None:
+    async def main() -> None:
         net = Net()
         nodes = [node.start() for node in three(net)]
         await born(*nodes)
@@ -197,13 +197,13 @@ def test_nothing_is_said_that_is_not_on_disk() -> None:
         answer = await net.introduce("host:2", Said(N4, 4))
         assert (answer.record, answer.begun) == (nodes[1].disk.record, True)
 
-    simulate(play)
+    simulate(main)
 
 
 @pytest.mark.parametrize("write", [1, 2])
 @pytest.mark.parametrize("name", [N1, N3])
 def test_a_crash_at_any_write_is_gone_on_from(name: NodeId, write: int) -> None:
-    async def play() -> None:
+    async def main() -> None:
         nodes = three(Net())
         victim = nodes[list(INITIAL).index(name)]
         victim.dies_in_write = write
@@ -216,11 +216,11 @@ def test_a_crash_at_any_write_is_gone_on_from(name: NodeId, write: int) -> None:
         await born(*nodes)
         assert len({node.disk.record for node in nodes}) == 1
 
-    simulate(play)
+    simulate(main)
 
 
 def test_one_that_was_wiped_asks_to_join_what_has_begun() -> None:
-    async def play() -> None:
+    async def main() -> None:
         net = Net()
         one, *_ = nodes = three(net)
         for node in nodes:
@@ -231,23 +231,24 @@ def test_one_that_was_wiped_asks_to_join_what_has_begun() -> None:
         async with of(*nodes, wiped):
             wiped.start()
             await asyncio.sleep(5)
-            assert wiped.birth.waits_for == "cannot join by host:2: no leader"
+            assert wiped.birth.waits_for == "cannot join via host:2: no leader"
             assert not wiped.writes
             net.leads = led_by(one)
             await born(wiped)
             others = (N1, "host:1"), (N2, "host:2")
-            assert wiped.writes == [StoredIdentity(N3, 30, cluster, begun=True, others=others)], "it votes by no record"
+            expected = StoredIdentity(N3, 30, cluster, begun=True, others=others)
+            assert wiped.writes == [expected], "a wiped node must not become a founding voter"
             address, wish, named = net.asked[-1]
             assert wish == Join(Member(N3, 30, "host:3", voter=False, rises=True))
-            assert named == cluster, "and by no other cluster that may be at that address now"
+            assert named == cluster, "the request must name the cluster, because another one may now use the address"
             assert address == "host:1"
             assert wiped.birth._members == INITIAL
 
-    simulate(play)
+    simulate(main)
 
 
 def test_one_that_joins_asks_each_until_it_is_taken() -> None:
-    async def play() -> None:
+    async def main() -> None:
         net = Net()
         leader = Node(net, N1, 1, {}).start()
         await born(leader)
@@ -255,26 +256,26 @@ def test_one_that_joins_asks_each_until_it_is_taken() -> None:
         async with of(leader, joining):
             joining.start()
             await asyncio.sleep(10 * RETRY_S)
-            assert joining.birth.waits_for == "cannot join by host:1: no leader"
+            assert joining.birth.waits_for == "cannot join via host:1: no leader"
             assert not joining.writes
             net.leads = lambda address, wish: MemberChangeResponse(
                 result=MemberChangeResponse.REJECTED, message="this directory was removed"
             )
             await asyncio.sleep(10 * RETRY_S)
-            assert joining.birth.waits_for == "cannot join by host:1: this directory was removed"
+            assert joining.birth.waits_for == "cannot join via host:1: this directory was removed"
             assert not joining.birth.introduced(Said(N2, 2)).begun
             net.leads = led_by(leader)
             await born(joining)
             assert joining.writes == [StoredIdentity(N4, 4, leader.disk.cluster, begun=True, others=((N1, "host:1"),))]
             assert joining.birth._members == {N1: "host:1", N4: "host:4"}
 
-    simulate(play)
+    simulate(main)
 
 
 def test_one_that_may_join_one_cluster_only_is_taken_by_no_other() -> None:
-    """Somebody's typing error would have had a node under repair put its data aside."""
+    """Otherwise a mistyped address could make a node under repair quarantine its data."""
 
-    async def play() -> None:
+    async def main() -> None:
         net = Net()
         joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
         async with of(joining):
@@ -288,11 +289,11 @@ def test_one_that_may_join_one_cluster_only_is_taken_by_no_other() -> None:
                 assert joining.running.done() is there
             assert joining.disk.cluster == "c-own"
 
-    simulate(play)
+    simulate(main)
 
 
 def test_an_answer_that_names_no_members_is_no_answer() -> None:
-    async def play() -> None:
+    async def main() -> None:
         net = Net()
         leader = Node(net, N1, 1, {}).start()
         await born(leader)
@@ -302,15 +303,15 @@ def test_an_answer_that_names_no_members_is_no_answer() -> None:
             joining.start()
             await asyncio.sleep(5)
             assert not joining.writes
-            assert joining.birth.waits_for.startswith("cannot join by 'nowhere' is not HOST:PORT")
+            assert joining.birth.waits_for.startswith("cannot join via 'nowhere' is not HOST:PORT")
             net.leads = led_by(leader)
             await born(joining)
 
-    simulate(play)
+    simulate(main)
 
 
 def test_a_crash_between_the_leaders_yes_and_the_disk_ends_well() -> None:
-    async def play() -> None:
+    async def main() -> None:
         net = Net()
         leader = Node(net, N1, 1, {}).start()
         await born(leader)
@@ -325,13 +326,13 @@ def test_a_crash_between_the_leaders_yes_and_the_disk_ends_well() -> None:
         assert [wish for _, wish, _ in net.asked] == [Join(Member(N4, 4, "host:4", voter=False, rises=True))] * 2
         assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, begun=True, others=((N1, "host:1"),))
 
-    simulate(play)
+    simulate(main)
 
 
 def test_a_first_member_that_is_told_to_join_its_own_cluster_keeps_its_record() -> None:
-    """Nothing in the log says who belongs: without its record it would never stand, though it counts."""
+    """The log lacks the founding membership. Without its own copy, this voter would never campaign."""
 
-    async def play() -> None:
+    async def main() -> None:
         net = Net()
         nodes = three(net)
         late = nodes[2]
@@ -350,11 +351,11 @@ def test_a_first_member_that_is_told_to_join_its_own_cluster_keeps_its_record() 
             N3, 3, nodes[0].disk.cluster, nodes[0].disk.record, begun=True
         )
 
-    simulate(play)
+    simulate(main)
 
 
 def test_what_is_on_record_of_another_cluster_is_not_kept() -> None:
-    async def play() -> None:
+    async def main() -> None:
         net = Net()
         leader = Node(net, N1, 1, {}).start()
         await born(leader)
@@ -365,11 +366,11 @@ def test_what_is_on_record_of_another_cluster_is_not_kept() -> None:
         await born(joining.start())
         assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, begun=True, others=((N1, "host:1"),))
 
-    simulate(play)
+    simulate(main)
 
 
 def test_what_is_begun_asks_nobody_again() -> None:
-    async def play() -> None:
+    async def main() -> None:
         nodes = three(Net())
         for node in nodes:
             node.start()
@@ -383,15 +384,16 @@ def test_what_is_begun_asks_nobody_again() -> None:
         assert len(one.writes) == 2
         assert one.birth._members == INITIAL
 
-    simulate(play)
+    simulate(main)
 
 
 def texts(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [record.getMessage() for record in caplog.records]
+    """Return the wait reason of each log record, or its message if it has none."""
+    return [getattr(record, "fields", {}).get("reason", record.getMessage()) for record in caplog.records]
 
 
 def test_nodes_that_were_given_different_names_say_so_once(caplog: pytest.LogCaptureFixture) -> None:
-    async def play() -> None:
+    async def main() -> None:
         net = Net()
         one, two = Node(net, N1, 1), Node(net, N2, 2, {N1: "host:1", N2: "host:2"})
         async with of(one, two):
@@ -400,19 +402,19 @@ def test_nodes_that_were_given_different_names_say_so_once(caplog: pytest.LogCap
             assert "the initial cluster of n2 (n1=host:1, n2=host:2) differs" in one.birth.waits_for
             assert not one.writes + two.writes
             assert len(texts(caplog)) == len(set(texts(caplog))) <= 4
-            # Somebody corrects it.
+            # The operator corrects the configuration.
             two.initial = INITIAL
             await two.restart()
             three_ = Node(net, N3, 3)
             await born(one, two, three_.start())
 
     with caplog.at_level(logging.INFO):
-        simulate(play)
+        simulate(main)
 
 
 @pytest.mark.parametrize("wiped", [True, False])
 def test_troubles_that_take_turns_are_each_said_once(caplog: pytest.LogCaptureFixture, *, wiped: bool) -> None:
-    async def play() -> None:
+    async def main() -> None:
         net = Net()
         nodes = three(net)
         for node in nodes:
@@ -425,17 +427,17 @@ def test_troubles_that_take_turns_are_each_said_once(caplog: pytest.LogCaptureFi
             waits.start()
             await asyncio.sleep(120)
             assert len(texts(caplog)) == len(set(texts(caplog)))
-            assert {"cannot join by host:1: no leader", "cannot join by host:2: no leader"} < set(texts(caplog))
+            assert {"cannot join via host:1: no leader", "cannot join via host:2: no leader"} < set(texts(caplog))
 
     with caplog.at_level(logging.INFO):
-        simulate(play)
+        simulate(main)
 
 
 def test_what_is_remembered_of_troubles_is_bounded() -> None:
-    async def play() -> None:
+    async def main() -> None:
         birth = Node(Net(), N1, 1).start().birth
         for number in range(10 * MAX_LOGGED):
-            birth._note_obstacle(f"trouble {number}")
+            birth._note_obstacle(f"reason {number}")
             assert len(birth._logged) <= MAX_LOGGED
 
-    simulate(play)
+    simulate(main)

@@ -1,4 +1,4 @@
-"""Another data directory under the name of a member: it may lead, and what it promises counts for nobody."""
+"""Tests for a new data directory under an existing member's name: it may lead, but its votes do not count."""
 
 import asyncio
 
@@ -12,11 +12,11 @@ from tests.support.virtual_time_node import settle, simulate, start_driver
 THREE = Membership((Member(HERE, 1, voter=True), Member(NEXT, 2, voter=True), Member(OTHER, 3, voter=True)))
 
 
-@pytest.mark.parametrize(("next_", "other", "elected"), [(2, 3, True), (22, 3, True), (22, 33, False)])
-def test_its_vote_is_not_counted(next_: int, other: int, *, elected: bool) -> None:
+@pytest.mark.parametrize(("next_id", "other_id", "elected"), [(2, 3, True), (22, 3, True), (22, 33, False)])
+def test_its_vote_is_not_counted(next_id: int, other_id: int, *, elected: bool) -> None:
     async def main() -> None:
         driver, followers = one_of(THREE)
-        followers.incarnations = {NEXT: next_, OTHER: other}
+        followers.incarnations = {NEXT: next_id, OTHER: other_id}
         await start_driver(driver)
         await asyncio.sleep(20)
         assert driver.replica.is_leader is elected
@@ -26,7 +26,7 @@ def test_its_vote_is_not_counted(next_: int, other: int, *, elected: bool) -> No
 
 
 def test_who_learns_late_that_it_took_the_members_place_is_led_by_it() -> None:
-    """n4 joined, and its log came to where n1 was another directory: it hung up on n1, which led, for ever."""
+    """Regression: a new member replayed a membership with n1's old instance ID and rejected n1, the leader, forever."""
 
     async def main() -> None:
         driver, others = one_of(THREE)

@@ -1,4 +1,4 @@
-"""A node inside a program: what it takes, what it leaves alone, and how it starts, fails and ends."""
+"""Tests for ``EmbeddedNode``: settings, isolation from the host process, startup, failure and shutdown."""
 
 import asyncio
 import logging
@@ -52,20 +52,20 @@ async def read(node: EmbeddedNode) -> tuple[int | None, bytes]:
 
 
 async def first_page(tail: Exchange) -> None:
-    """Wait until it has sent something."""
-    while not tail.pieces:  # noqa: ASYNC110  # of a plain ASGI exchange nothing tells
+    """Wait until the response has sent its first chunk."""
+    while not tail.pieces:  # noqa: ASYNC110  # A plain ASGI exchange has no event to wait for.
         await asyncio.sleep(0)
 
 
 def listening() -> set[str]:
-    """The listening sockets of this process."""
+    """Return the addresses of this process's listening sockets."""
     files = {str(file.readlink()) for file in Path("/proc/self/fd").iterdir() if file.is_symlink()}
     tables = [Path(f"/proc/self/net/{name}").read_text() for name in ("tcp", "tcp6")]
     rows = [line.split() for table in tables for line in table.splitlines()]
     return {row[1] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in files}
 
 
-# --- What it is told.
+# --- Settings.
 
 
 def test_settings_have_the_names_and_values_of_the_configuration() -> None:
@@ -81,21 +81,24 @@ def test_settings_have_the_names_and_values_of_the_configuration() -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "says"),
+    ("settings", "expected"),
     [
         ({"max_apend_bytes": "1MiB"}, r"EmbeddedNode: unknown setting .*; did you mean 'max-append-bytes'\?"),
         ({"max_append_bytes": "1 MB"[::-1]}, r"max-append-bytes \(argument max_append_bytes\): .* is not a size"),
         ({"sse_lifetime": 30}, r"argument sse_lifetime: sse-lifetime must be a string, not 30"),
         ({"prefixes": {"logs/": {"ttl": []}}}, r"argument prefixes: prefixes must be tables like"),
         ({"prefixes": {"logs/": {"tll": "1h"}}}, r"prefixes \(argument prefixes\): "),
-        ({"http": "127.0.0.1:80"}, r"EmbeddedNode: http is of durable-streams serve; here are node, "),
-        ({"initial_cluster": "n1=a:1"}, r"initial_cluster is of durable-streams serve"),
+        (
+            {"http": "127.0.0.1:80"},
+            r"EmbeddedNode: http applies only to durable-streams serve; supported settings: node, ",
+        ),
+        ({"initial_cluster": "n1=a:1"}, r"initial_cluster applies only to durable-streams serve"),
         ({"grpc": "0.0.0.0:4438"}, r"grpc \(argument grpc\): .* can be reached by other machines"),
         ({"public_url": "ftp://x"}, r"public-url \(argument public_url\): 'ftp://x' is not http"),
     ],
 )
-def test_a_wrong_setting_is_told_when_the_node_is_made(settings: dict[str, Any], says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_a_wrong_setting_is_told_when_the_node_is_made(settings: dict[str, Any], expected: str) -> None:
+    with pytest.raises(ConfigError, match=expected):
         EmbeddedNode("./data", **settings)
 
 
@@ -140,7 +143,7 @@ def test_what_to_install_is_told_where_the_extra_is_missing() -> None:
     )
 
 
-# --- Start and end.
+# --- Startup and shutdown.
 
 
 def test_it_answers_503_until_it_runs_and_after_it_ran_and_keeps_what_it_stored(tmp_path: Path) -> None:
@@ -165,7 +168,7 @@ def test_it_is_entered_once_at_a_time() -> None:
     async def main() -> None:
         node = EmbeddedNode(None)
         async with node:
-            with pytest.raises(RuntimeError, match="runs already"):
+            with pytest.raises(RuntimeError, match="already running"):
                 await node.__aenter__()
             assert (await ask(node, PUT)).status == 201
 
@@ -176,7 +179,9 @@ def test_a_directory_is_of_one_process_and_one_node(tmp_path: Path) -> None:
     async def main() -> None:
         async with EmbeddedNode(tmp_path / "data"):
             second = EmbeddedNode(tmp_path / "data")
-            with pytest.raises(DataDirLocked, match=r"in use by another process .*run one worker process; or one node"):
+            with pytest.raises(
+                DataDirLocked, match=r"in use by another process .*run a single worker process, or run a"
+            ):
                 await second.__aenter__()
             assert (await read(second))[0] == 503
         async with second:
@@ -214,7 +219,7 @@ def test_leaving_it_ends_live_reads_with_a_control_event() -> None:
 
 
 def test_it_can_be_drained_before_it_is_left() -> None:
-    """Servers wait for open responses before they end the application."""
+    """ASGI servers wait for open responses before they shut down the application."""
 
     async def main() -> None:
         node = EmbeddedNode(None)
@@ -271,7 +276,7 @@ def test_a_start_that_fails_leaves_the_directory_free(tmp_path: Path) -> None:
 
 @asynccontextmanager
 async def failing(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[EmbeddedNode, Any]]:
-    """A node in whose store a sync hangs, and what ends it with a failure."""
+    """Yield a node whose fsync hangs, and a function that makes the node fail."""
     monkeypatch.setattr(embedded, "FAILURE_GRACE_S", 0.0)
     node = EmbeddedNode(None)
     async with node:
@@ -342,7 +347,7 @@ def test_a_disk_that_does_not_answer_at_the_end_is_told() -> None:
     run(main())
 
 
-# --- Over gRPC.
+# --- gRPC.
 
 
 def test_who_asks_if_the_program_does_not_look_itself(tmp_path: Path) -> None:
@@ -382,12 +387,12 @@ def test_a_listener_for_the_sdk_if_that_is_asked_for() -> None:
                 refused = await admin.ChangeMembership(MemberChangeRequest(remove="n1"))
                 assert (refused.result, refused.message) == (
                     MemberChangeResponse.REJECTED,
-                    "this node is part of another program, and stays alone",
+                    "an embedded node cannot have peers",
                 )
                 assert node._run is not None
                 looking = node._run._grpc._health_task
                 assert looking is not None
-                looking.cancel()  # It is told at once, and not by the next look.
+                looking.cancel()  # Draining must update the status immediately, without the periodic check.
                 node.drain()
                 assert (await watch.read()).status == HealthCheckResponse.NOT_SERVING
         assert node.target is None

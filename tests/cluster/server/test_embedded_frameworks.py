@@ -1,4 +1,4 @@
-"""An embedded node mounted in FastAPI, under the servers that people run: addresses, live reads, and who leaves."""
+"""Tests for an embedded node mounted in FastAPI under common ASGI servers: URLs, live reads and disconnects."""
 
 import asyncio
 import contextlib
@@ -24,13 +24,13 @@ App = Callable[..., Any]
 
 
 class Program:
-    """A node in an application of FastAPI, at /streams."""
+    """A FastAPI application with an embedded node mounted at /streams."""
 
     def __init__(self, *, proxied: str = "", rewritten: bool = False, **settings: Any) -> None:
-        """``proxied``: what it is told that a proxy took from the path; ``rewritten``: raw_path is left out."""
+        """``proxied`` is the path prefix that a proxy stripped. ``rewritten`` removes ``raw_path`` from the scope."""
         self.node = EmbeddedNode(None, **settings)
         app = FastAPI(lifespan=self._lifespan)
-        # Mounted when the module is imported, as people do; and behind a middleware, which has a receive of its own.
+        # Mount before startup, as applications do at import time, and add a middleware, which wraps ``receive``.
         app.mount("/streams", self.node.asgi)
         app.mount("/tenants/{name}", self.node.asgi)
         app.middleware("http")(self._pass)
@@ -55,7 +55,7 @@ def _before(app: App, root_path: str, *, rewritten: bool) -> App:
         if rewritten:
             scope.pop("raw_path", None)
         if root_path:
-            # As FastAPI does with its argument of that name, whatever the path is.
+            # FastAPI's ``root_path`` argument does the same, regardless of the request path.
             scope["root_path"] = root_path
         await app(scope, receive, send)
 
@@ -63,7 +63,7 @@ def _before(app: App, root_path: str, *, rewritten: bool) -> App:
 
 
 @contextlib.asynccontextmanager
-async def under_uvicorn(app: App, root_path: str = "", **more: Any) -> AsyncIterator[str]:
+async def serve_with_uvicorn(app: App, root_path: str = "", **more: Any) -> AsyncIterator[str]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         server = uvicorn.Server(uvicorn.Config(app, log_config=None, root_path=root_path, ws="none", **more))
         serving = asyncio.create_task(server.serve([listener]))
@@ -75,19 +75,19 @@ async def under_uvicorn(app: App, root_path: str = "", **more: Any) -> AsyncIter
             await serving
 
 
-def under_h11(app: App, root_path: str = "") -> Any:
-    return under_uvicorn(app, root_path, http="h11")
+def serve_with_h11(app: App, root_path: str = "") -> Any:
+    return serve_with_uvicorn(app, root_path, http="h11")
 
 
 @contextlib.asynccontextmanager
-async def under_hypercorn(app: App, root_path: str = "") -> AsyncIterator[str]:
+async def serve_with_hypercorn(app: App, root_path: str = "") -> AsyncIterator[str]:
     listener, stopping, started = socket.create_server(("127.0.0.1", 0)), asyncio.Event(), asyncio.Event()
     address = f"http://127.0.0.1:{listener.getsockname()[1]}"
     config = hypercorn.Config()
     config.bind, config.root_path = [f"fd://{listener.detach()}"], root_path
 
     async def stop() -> None:
-        started.set()  # It waits for this once it serves.
+        started.set()  # Hypercorn awaits this trigger once it is serving.
         await stopping.wait()
 
     serving = asyncio.create_task(hypercorn.asyncio.serve(app, config, shutdown_trigger=stop))
@@ -99,18 +99,18 @@ async def under_hypercorn(app: App, root_path: str = "") -> AsyncIterator[str]:
         await serving
 
 
-SERVERS = pytest.mark.parametrize("under", [under_uvicorn, under_h11, under_hypercorn])
+SERVERS = pytest.mark.parametrize("serve", [serve_with_uvicorn, serve_with_h11, serve_with_hypercorn])
 
 
 def client(base: str) -> httpx.AsyncClient:
     return httpx.AsyncClient(base_url=base, trust_env=False, timeout=30)
 
 
-# --- Addresses.
+# --- URLs.
 
 PLACES = {
     "plain": ("", "", "/streams", "/streams"),
-    # A proxy takes /api away, and the framework, or the server, is told so.
+    # A proxy strips /api, and either the framework or the server is configured with that prefix.
     "the framework's root_path": ("/api", "", "/streams", "/api/streams"),
     "the server's root_path": ("", "/api", "/streams", "/api/streams"),
     "a mount with a space": ("", "", "/tenants/a%20b%C3%A9", "/tenants/a%20b%C3%A9"),
@@ -118,14 +118,14 @@ PLACES = {
 
 
 @SERVERS
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("case", PLACES)
 @pytest.mark.parametrize("rewritten", [False, True], ids=["raw_path", "no raw_path"])
-def test_streams_have_the_addresses_that_clients_see(under: Any, place: str, rewritten: bool) -> None:
-    proxied, root_path, asked, seen = PLACES[place]
+def test_streams_have_the_addresses_that_clients_see(serve: Any, case: str, rewritten: bool) -> None:
+    proxied, root_path, asked, seen = PLACES[case]
 
     async def main() -> None:
         program = Program(proxied=proxied, rewritten=rewritten)
-        async with under(program.app, root_path) as base, client(base) as http:
+        async with serve(program.app, root_path) as base, client(base) as http:
             stream = f"{base}{asked}/v1/stream/a%2Fb%20%C3%A9%25"
             made = await http.put(stream, headers=TEXT, content=b"one")
             assert made.status_code == 201
@@ -149,7 +149,7 @@ def test_streams_have_the_addresses_that_clients_see(under: Any, place: str, rew
 def test_the_public_address_is_the_one_that_is_given() -> None:
     async def main() -> None:
         program = Program(public_url="https://example.com/pub")
-        async with under_uvicorn(program.app) as base, client(f"{base}/streams/v1/stream") as http:
+        async with serve_with_uvicorn(program.app) as base, client(f"{base}/streams/v1/stream") as http:
             made = await http.put("/s", headers=TEXT)
             assert made.headers["location"] == "https://example.com/pub/v1/stream/s"
             assert (await http.put("/f", headers={"stream-forked-from": "/pub/v1/stream/s"})).status_code == 201
@@ -161,10 +161,10 @@ def test_the_public_address_is_the_one_that_is_given() -> None:
 
 
 @SERVERS
-def test_live_reads_get_what_comes_and_are_over_when_their_client_leaves(under: Any) -> None:
+def test_live_reads_get_what_comes_and_are_over_when_their_client_leaves(serve: Any) -> None:
     async def main() -> None:
         program = Program()
-        async with under(program.app) as base, client(f"{base}/streams/v1/stream") as http:
+        async with serve(program.app) as base, client(f"{base}/streams/v1/stream") as http:
             assert (await http.put("/s", headers=TEXT, content=b"one")).status_code == 201
             async with http.stream("GET", "/s", params={"offset": "-1", "live": "sse"}) as tail:
                 lines = tail.aiter_lines()
@@ -186,12 +186,12 @@ def test_live_reads_get_what_comes_and_are_over_when_their_client_leaves(under: 
 
 
 @SERVERS
-def test_live_reads_end_with_a_control_event_when_the_node_is_drained_first(under: Any) -> None:
-    """Servers wait for them, and the node is left behind that."""
+def test_live_reads_end_with_a_control_event_when_the_node_is_drained_first(serve: Any) -> None:
+    """ASGI servers wait for open responses first and exit the node's context only afterwards."""
 
     async def main() -> None:
         program = Program()
-        async with client("") as http, under(program.app) as base:
+        async with client("") as http, serve(program.app) as base:
             stream = f"{base}/streams/v1/stream/s"
             await http.put(stream, headers=TEXT, content=b"one")
             tail = asyncio.create_task(http.get(stream, params={"offset": "-1", "live": "sse"}))
@@ -208,7 +208,7 @@ def test_a_server_that_does_not_wait_for_live_reads_ends_with_them() -> None:
     async def main() -> None:
         program = Program()
         async with client("") as http:
-            async with under_uvicorn(program.app, timeout_graceful_shutdown=0) as base:
+            async with serve_with_uvicorn(program.app, timeout_graceful_shutdown=0) as base:
                 stream = f"{base}/streams/v1/stream/s"
                 await http.put(stream, headers=TEXT, content=b"one")
                 tail = asyncio.create_task(http.get(stream, params={"offset": "-1", "live": "sse"}))

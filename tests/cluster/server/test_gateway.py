@@ -1,4 +1,4 @@
-"""A stand-alone gateway in this process: when it is ready, what it says until then, and how it ends."""
+"""Tests for an in-process standalone gateway: readiness, its own token, and shutdown."""
 
 import asyncio
 import contextlib
@@ -20,7 +20,7 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses
-from durable_streams_cluster.server import gateway as stand_alone
+from durable_streams_cluster.server import gateway as gateway_module
 from durable_streams_cluster.server.gateway import TOKEN_S, Gateway, OwnToken, Reach, run_gateway
 from durable_streams_cluster.server.security import Security
 from tests.cluster.gateway.fake_channel import Node, listening, transport_to
@@ -50,7 +50,7 @@ def config(limits: Limits | None = None, target: str = "nowhere:1", **flags: str
 
 
 class Served:
-    """A gateway that begins in front of a node which answers when a test lets it."""
+    """A starting gateway in front of a fake node whose reachability the test controls."""
 
     def __init__(self, gateway: Gateway, node: Node, world: World) -> None:
         self.gateway, self.node, self.world = gateway, node, world
@@ -80,7 +80,7 @@ class Served:
 async def served(
     *, reaches: bool = True, limits: Limits | None = None, auth_file: str | None = None
 ) -> AsyncIterator[Served]:
-    """In front of a node with a stream ``s`` of text."""
+    """Run a gateway in front of a node that has a text stream ``s``."""
     world = await started()
     await world.streams.create(create("s"))
     await world.streams.append(append("s", b"one"))
@@ -107,7 +107,7 @@ async def served(
             socket.create_server((LOOPBACK, port)).close()
 
 
-# --- When it is ready.
+# --- Readiness.
 
 
 def test_it_is_ready_when_the_cluster_answers() -> None:
@@ -125,7 +125,7 @@ def test_it_is_ready_when_the_cluster_answers() -> None:
             assert addresses.ops.port == one.gateway.ops.port
             assert await one.readiness() == (
                 200,
-                "[+]cluster: answers at nowhere:1\n[+]draining: serving\nok\n",
+                "[+]cluster: reachable at nowhere:1\n[+]draining: serving\nok\n",
             )
             assert (await one.get("/v1/stream/s?offset=-1")).text == "one"
 
@@ -134,8 +134,8 @@ def test_it_is_ready_when_the_cluster_answers() -> None:
 
 @pytest.mark.slow
 def test_without_a_cluster_it_says_so_and_refuses(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
-    monkeypatch.setattr(stand_alone, "UNSERVED_S", 0.5)
-    monkeypatch.setattr(stand_alone, "PATIENCE_S", 0.1)
+    monkeypatch.setattr(gateway_module, "SLOW_START_S", 0.5)
+    monkeypatch.setattr(gateway_module, "PROBE_TIMEOUT_S", 0.1)
     caplog.set_level(logging.WARNING, "durable_streams_cluster")
 
     async def main() -> None:
@@ -144,18 +144,18 @@ def test_without_a_cluster_it_says_so_and_refuses(monkeypatch: pytest.MonkeyPatc
                 answer = await one.get(path)
                 assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")
                 assert "no node responded; last tried node:1" in answer.json()["error"]["message"]
-            await until(lambda: "nothing is served yet" in caplog.text)
+            await until(lambda: "not serving requests yet" in caplog.text)
             assert one.ready == []
             _, said = await one.readiness()
-            assert "start a node there (durable-streams serve), or give --target its --grpc address" in said
+            assert "start a node there (durable-streams serve), or set --target to a node's --grpc address" in said
 
     run(main)
-    assert caplog.text.count("nothing is served yet") == 1
+    assert caplog.text.count("not serving requests yet") == 1
 
 
 def test_a_cluster_that_answers_no_more_is_seen_and_so_is_its_return(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stand_alone, "LOOK_S", 0.01)
-    monkeypatch.setattr(stand_alone, "PATIENCE_S", 0.1)
+    monkeypatch.setattr(gateway_module, "PROBE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(gateway_module, "PROBE_TIMEOUT_S", 0.1)
 
     async def main() -> None:
         async with served() as one:
@@ -169,7 +169,7 @@ def test_a_cluster_that_answers_no_more_is_seen_and_so_is_its_return(monkeypatch
 
 
 class Answers:
-    """A transport whose lists are what a test says."""
+    """A transport whose ``list_streams`` raises the given errors in order and then succeeds."""
 
     def __init__(self, *answers: Exception | None) -> None:
         self.answers = list(answers)
@@ -182,7 +182,7 @@ class Answers:
 
 
 @pytest.mark.parametrize(
-    ("answer", "says"),
+    ("error", "expected"),
     [
         (errors.UnavailableError("a:1: refused"), "a:1: refused. Next step: start a node there"),
         (errors.DurableStreamError("a:1: not implemented"), "a:1: not implemented. Next step"),
@@ -190,21 +190,21 @@ class Answers:
             errors.AuthenticationError("expired"),
             "this gateway's token (DURABLE_STREAMS_TOKEN, or the auth-file): expired",
         ),
-        (ValueError("what"), "what"),
+        (ValueError("unexpected"), "unexpected"),
     ],
 )
-def test_why_the_cluster_is_not_reached(answer: Exception, says: str) -> None:
+def test_why_the_cluster_is_not_reached(error: Exception, expected: str) -> None:
     async def main() -> None:
-        reach = Reach(Answers(answer), "a:1")  # type: ignore[arg-type]
-        assert reach.check() == (False, "no node has answered yet; asked: a:1")
+        reach = Reach(Answers(error), "a:1")  # type: ignore[arg-type]
+        assert reach.check() == (False, "no node has responded yet (target: a:1)")
         looking = asyncio.ensure_future(reach.run())
         await asyncio.sleep(0.5)
         reached, words = reach.check()
         assert not reached
-        assert says in words
+        assert expected in words
         assert not reach.found.is_set()
         await asyncio.sleep(1)
-        assert reach.check() == (True, "answers at a:1")
+        assert reach.check() == (True, "reachable at a:1")
         assert reach.found.is_set()
         assert not looking.done()
         looking.cancel()
@@ -212,19 +212,19 @@ def test_why_the_cluster_is_not_reached(answer: Exception, says: str) -> None:
     simulate(main)
 
 
-@pytest.mark.parametrize("answer", [errors.PermissionDeniedError("not lists"), errors.OverloadedError("too much")])
-def test_a_cluster_that_refuses_this_question_is_reached(answer: Exception) -> None:
-    """All gateways would be taken out of service while it has much to do."""
+@pytest.mark.parametrize("error", [errors.PermissionDeniedError("cannot list"), errors.OverloadedError("overloaded")])
+def test_a_cluster_that_refuses_this_question_is_reached(error: Exception) -> None:
+    """Otherwise all gateways would be listener out of service whenever the cluster is busy."""
 
     async def main() -> None:
-        reach = Reach(Answers(answer), "a:1")  # type: ignore[arg-type]
+        reach = Reach(Answers(error), "a:1")  # type: ignore[arg-type]
         await reach.look()
-        assert reach.check() == (True, "answers at a:1")
+        assert reach.check() == (True, "reachable at a:1")
 
     simulate(main)
 
 
-# --- Who it is to the nodes.
+# --- The gateway's own token.
 
 
 def test_its_own_token_is_signed_anew_before_it_ends_and_by_a_new_key(
@@ -249,7 +249,7 @@ def test_its_own_token_is_signed_anew_before_it_ends_and_by_a_new_key(
     run(main)
 
 
-# --- How it ends.
+# --- Shutdown.
 
 
 def test_a_stop_ends_live_reads_with_a_control_event() -> None:
@@ -289,14 +289,15 @@ def test_it_is_not_ready_while_it_drains() -> None:
 
 
 def test_what_still_waits_for_the_cluster_at_the_end_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Cut off without an answer, a client would append a second time what may be stored."""
-    monkeypatch.setattr(stand_alone, "LAST_S", 1.0)
+    """If its connection closed without a response, a client might repeat an append that was already stored."""
+    monkeypatch.setattr(gateway_module, "FINAL_REPLY_S", 1.0)
 
     async def main() -> None:
         async with served(limits=replace(Limits(), drain_timeout_s=1.2)) as one:
             one.node.delay_of["reply to Write"] = 60
             post = asyncio.ensure_future(one.post("/v1/stream/s", "two"))
-            while await content(one.world, "s") != b"onetwo":  # noqa: ASYNC110  # it is stored; nobody is told
+            # The append is stored, but its response is delayed.
+            while await content(one.world, "s") != b"onetwo":  # noqa: ASYNC110
                 await asyncio.sleep(0)
             one.node.reaches = False
             read = asyncio.ensure_future(one.get("/v1/stream/s?offset=-1"))
@@ -335,13 +336,15 @@ def test_a_stop_before_the_cluster_answers() -> None:
     run(main)
 
 
-@pytest.mark.parametrize("taken", ["http", "ops"])
-def test_an_address_in_use_ends_it_and_leaves_nothing(taken: str) -> None:
+@pytest.mark.parametrize("listener", ["http", "ops"])
+def test_an_address_in_use_ends_it_and_leaves_nothing(listener: str) -> None:
     async def main() -> None:
         ports = dict(zip(("http", "ops"), free_ports(2), strict=True))
-        with socket.create_server((LOOPBACK, ports[taken])):
+        with socket.create_server((LOOPBACK, ports[listener])):
             flags = {name: f"{LOOPBACK}:{port}" for name, port in ports.items()}
-            with pytest.raises(ConfigError, match=f"{taken}: cannot listen on {flags[taken]}: the address is in use"):
+            with pytest.raises(
+                ConfigError, match=f"{listener}: cannot listen on {flags[listener]}: the address is in use"
+            ):
                 await run_gateway(config(**flags), asyncio.Event(), lambda _: None)
         for port in ports.values():
             socket.create_server((LOOPBACK, port)).close()

@@ -1,4 +1,4 @@
-"""Who a data directory is, and what is refused to be started on."""
+"""Tests for loading a data directory's identity and rejecting inconsistent directories."""
 
 from pathlib import Path
 
@@ -26,7 +26,7 @@ def members(*incarnations: int) -> tuple[Member, ...]:
 
 
 class Directory:
-    """A data directory: its file on disk, its store in memory."""
+    """A data directory with its identity file on disk and its store in memory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -38,7 +38,7 @@ class Directory:
         return open_store.identity(config, self.kv, self.file)
 
     def begin(self, record: tuple[Member, ...] = (), *, begun: bool = True) -> StoredIdentity:
-        """As ``ClusterJoiner`` does after the first start."""
+        """Write the identity that ``ClusterJoiner`` persists after the first start."""
         first = self.open(**({"initial-cluster": THREE} if len(record) != 1 else {}))
         record = tuple(each if each.node != N1 else Member(N1, first.incarnation, each.address) for each in record)
         stored = StoredIdentity(N1, first.incarnation, cluster_of(record), record, begun)
@@ -73,7 +73,7 @@ def test_a_lost_file_is_not_made_up(directory: Directory, tmp_path: Path) -> Non
     stored = directory.begin(members(1))
     (tmp_path / "identity").unlink()
     for _ in range(2):
-        with pytest.raises(CorruptData, match=r"or the file was lost.*Next step: restore the file"):
+        with pytest.raises(CorruptData, match=r"or that file was lost.*Next step: restore the file"):
             directory.open()
     directory.file.write(stored)
     assert directory.open() == stored
@@ -82,7 +82,7 @@ def test_a_lost_file_is_not_made_up(directory: Directory, tmp_path: Path) -> Non
 def test_the_file_of_another_directory_is_refused(directory: Directory) -> None:
     stored = directory.begin(members(1, 2, 3))
     directory.file.write(StoredIdentity(N1, stored.incarnation ^ 1, stored.cluster, stored.record, begun=True))
-    with pytest.raises(CorruptData, match="holds the store of another data directory"):
+    with pytest.raises(CorruptData, match="does not match the file 'identity'"):
         directory.open(**{"initial-cluster": THREE})
 
 
@@ -90,10 +90,10 @@ def test_the_file_of_another_directory_is_refused(directory: Directory) -> None:
 def test_a_store_that_was_wiped_beside_its_file_promises_nothing(
     directory: Directory, settings: dict[str, str]
 ) -> None:
-    """It would vote again, and acknowledge again, under a number that the others believe."""
+    """Otherwise the node would vote and acknowledge again under an instance ID that its peers trust."""
     directory.begin(members(1, 2, 3))
     directory.kv = MemoryKv()
-    with pytest.raises(CorruptData, match="its store is empty: it was lost"):
+    with pytest.raises(CorruptData, match="but its store is empty"):
         directory.open(**settings)
     assert directory.kv.get(Family.LOG, keys.REPLICA) is None
 
@@ -108,17 +108,17 @@ def test_rejects_store_with_data_but_no_instance_id(directory: Directory) -> Non
     batch = WriteBatch()
     batch.put(Family.LOG, b"key", b"value")
     directory.kv.write(batch)
-    with pytest.raises(CorruptData, match="the store of another data directory"):
+    with pytest.raises(CorruptData, match="does not match the file 'identity'"):
         directory.open()
 
 
 def test_a_node_that_is_alone_begins_nothing_with_others_who_may_join_it(
     directory: Directory, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It may be told of them before they are there, as where a chart gives all the same."""
+    """The setting may list nodes that do not exist yet, as when a Helm chart gives all nodes the same value."""
     stored = directory.begin(members(1))
     assert directory.open(**{"initial-cluster": THREE}) == stored
-    assert "it goes on, and those that are empty join it" in caplog.text
+    assert "the other nodes of --initial-cluster will join it" in caplog.text
     assert directory.open() == directory.open(**{"initial-cluster": "n1=host:1"}) == stored
 
 
@@ -141,15 +141,15 @@ def test_one_that_joined_starts_with_whatever_it_was_told(directory: Directory) 
 
 
 def test_one_that_the_others_may_have_begun_with_begins_nothing_alone(directory: Directory) -> None:
-    """n2 and n3 begin as soon as they hear what is on record here: there would be two clusters."""
+    """Nodes n2 and n3 may already have bootstrapped with this node's founding members, giving two clusters."""
     stored = directory.begin(members(1, 2, 3), begun=False)
     for settings in ({}, {"initial-cluster": "n1=host:1"}):
-        with pytest.raises(ConfigError, match="is about to begin a cluster with n1, n2, n3"):
+        with pytest.raises(ConfigError, match="was bootstrapping a cluster with n1, n2, n3"):
             directory.open(**settings)
     assert directory.open(**{"initial-cluster": THREE}) == directory.open(join="host:2") == stored
 
 
-# --- A node that nobody else can reach.
+# --- A node without peers.
 
 
 def alone(path: Path) -> open_store.Opened:
@@ -191,5 +191,7 @@ def test_one_of_several_is_not_opened_as_if_it_was_alone(tmp_path: Path, grew: b
         opened.file.write(begun)
     opened.kv.close()
     for _ in range(2):
-        with pytest.raises(ConfigError, match=r"of several \(n1, n2, n3\), and an embedded node is alone"):
+        with pytest.raises(
+            ConfigError, match=r"multi-node cluster \(n1, n2, n3\), but an embedded node cannot have peers"
+        ):
             alone(tmp_path / "data")

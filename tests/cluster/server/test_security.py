@@ -1,4 +1,4 @@
-"""Files of a process are looked at every second, whatever one of them does."""
+"""Tests for loading and reloading the auth and TLS files."""
 
 import asyncio
 from pathlib import Path
@@ -29,7 +29,7 @@ async def test_each_file_is_looked_at_every_second(tmp_path: Path, caplog: pytes
             raise asyncio.CancelledError
 
     async def broken() -> None:
-        raise RuntimeError("a mistake")
+        raise RuntimeError("injected failure")
 
     security.clients.look = broken  # type: ignore[method-assign]
     (tmp_path / "auth.toml").write_text(POLICY)
@@ -38,7 +38,7 @@ async def test_each_file_is_looked_at_every_second(tmp_path: Path, caplog: pytes
     with pytest.raises(asyncio.CancelledError):
         await security.watch(pause)
     assert paused == [1.0] * 3
-    assert "a file could not be looked at" in caplog.text
+    assert "failed to reload an auth or TLS file" in caplog.text
     assert security.peers.pems != shown
     assert security.guard._policy.tokens
 

@@ -1,4 +1,4 @@
-"""What a node serves once it is of a cluster, before and without a leader."""
+"""Tests for the services of a node that has joined a cluster but has no leader or no quorum."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -42,7 +42,7 @@ STORED = StoredIdentity(N1, 1, "c-1", (Member(N1, 1), Member(N2, 2), Member(Node
 
 
 class Played:
-    """The others, as the transport of n1: they take everything and answer nothing."""
+    """A transport whose peers accept every payload and never reply."""
 
     def __init__(self) -> None:
         self.forwarded = asyncio.Event()
@@ -76,7 +76,7 @@ def build(
 
 
 def one_of_three(transport: Transport, **limits: float) -> tuple[NodeServices, HttpServer]:
-    """The others are not there."""
+    """Build the services of n1 in a three-node cluster whose other members are down."""
     config = Config.load({}, {}, None)
     config = replace(config, limits=replace(config.limits, **limits))
     serving = build(
@@ -86,7 +86,7 @@ def one_of_three(transport: Transport, **limits: float) -> tuple[NodeServices, H
 
 
 async def listening(serving: NodeServices, http: HttpServer) -> tuple[asyncio.Task[None], str]:
-    """Begin to start it: its start, and a stream's address once requests are taken there."""
+    """Start the services. Once HTTP is listening, return the start task and the URL of a stream."""
     listen, listens = http.start, asyncio.Event()
 
     async def noting() -> None:
@@ -100,7 +100,7 @@ async def listening(serving: NodeServices, http: HttpServer) -> tuple[asyncio.Ta
 
 
 async def following(serving: NodeServices, http: HttpServer) -> tuple[asyncio.Task[None], str]:
-    """The same, and n2 leads: it takes what is given to it."""
+    """Do the same as ``listening``, then deliver a heartbeat that makes n2 the leader."""
     begun = await listening(serving, http)
     ((_, _, payload),) = codec.pack([Addressed(N1, Heartbeat(Term(1), Index(0), 0))])
     serving.driver.deliver(N2, 2, payload)
@@ -108,7 +108,7 @@ async def following(serving: NodeServices, http: HttpServer) -> tuple[asyncio.Ta
 
 
 def test_who_asks_before_there_was_ever_a_leader_is_answered() -> None:
-    """A member that started while the others were down held every request for ever: nothing looked at the time."""
+    """Regression: a member that started while its peers were down never timed out any request."""
 
     async def main() -> None:
         serving, http = one_of_three(Nowhere(), proposal_timeout_s=0.1)
@@ -121,7 +121,7 @@ def test_who_asks_before_there_was_ever_a_leader_is_answered() -> None:
             ):
                 assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")
                 assert "timed out waiting for the leader" in answer.json()["error"]["message"]
-        assert not starting.done(), "nobody leads"
+        assert not starting.done(), "startup must wait for a leader"
         starting.cancel()
         await serving.drain()
         assert serving.driver.close()
@@ -130,7 +130,7 @@ def test_who_asks_before_there_was_ever_a_leader_is_answered() -> None:
 
 
 def test_one_that_was_removed_ends_before_what_it_gave_to_a_leader_is_known() -> None:
-    """Its clients hear that, and are not cut off: it is never said not to be stored."""
+    """The client must get ``outcome_unknown``, not a closed connection or a claim that nothing was stored."""
 
     async def main() -> None:
         others = Played()
@@ -153,7 +153,7 @@ def test_one_that_was_removed_ends_before_what_it_gave_to_a_leader_is_known() ->
 
 
 def test_who_waits_for_a_majority_is_told_before_the_end() -> None:
-    """A connection that is cut off makes clients send again what may be stored."""
+    """A closed connection would make clients resend writes that may already be stored."""
 
     async def main() -> None:
         others = Played()
@@ -164,7 +164,8 @@ def test_who_waits_for_a_majority_is_told_before_the_end() -> None:
             writing = asyncio.create_task(client.post(stream, headers=TEXT, content=b"x"))
             await others.forwarded.wait()
             reading = asyncio.create_task(client.get(stream))
-            while driver.replica.pending < 3:  # Both, and the start itself.  # noqa: ASYNC110
+            # Wait for the write, the read, and the read barrier of the startup.
+            while driver.replica.pending < 3:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             starting.cancel()
             await serving.drain()
@@ -178,7 +179,7 @@ def test_who_waits_for_a_majority_is_told_before_the_end() -> None:
 
 @asynccontextmanager
 async def simulated(kv: StallingKv) -> AsyncIterator[NodeServices]:
-    """One of three, and the others are away."""
+    """Run n1 of a three-node cluster in simulated time, with the other members down."""
     config = Config.load({}, {}, None)
     away = Followers()
     away.gone = {NEXT, OTHER}
@@ -200,7 +201,7 @@ async def simulated(kv: StallingKv) -> AsyncIterator[NodeServices]:
 
 
 def test_a_disk_that_was_full_at_the_start_is_looked_at_again() -> None:
-    """Who takes no entries is not served: were that waited for, it would take none for ever."""
+    """A node with a full disk cannot catch up, so disk checks must not wait for startup to finish."""
 
     async def main() -> None:
         kv = StallingKv()
@@ -216,7 +217,7 @@ def test_a_disk_that_was_full_at_the_start_is_looked_at_again() -> None:
 
 
 def test_the_port_is_closed_before_live_reads_end() -> None:
-    """Their clients come back at once, and one that did while the listener closed was cut off."""
+    """Regression: live readers reconnected at once, and a connection made while the listener closed was reset."""
 
     async def main() -> None:
         async with simulated(StallingKv()) as serving:
@@ -231,12 +232,12 @@ def test_the_port_is_closed_before_live_reads_end() -> None:
 
 
 def test_an_end_takes_no_longer_than_it_may() -> None:
-    """Requests that are never answered, then proposals that never are: one bound for both, not one after the other."""
+    """Hung requests and hung proposals share one drain timeout; they do not each get their own."""
 
     async def main() -> None:
         async with simulated(StallingKv()) as serving:
             front = serving.frontend
-            front.drain.side_effect = asyncio.sleep  # all the time that it is given
+            front.drain.side_effect = asyncio.sleep  # Use up the whole timeout.
             serving.driver._ready_loop._is_idle = lambda: False  # type: ignore[method-assign]
             begun = asyncio.get_running_loop().time()
             await serving.drain()

@@ -1,4 +1,4 @@
-"""A peer that says what it is told to say, and reads what comes only when the test does."""
+"""A scripted peer that sends a configurable handshake and reads payloads only when the test does."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
@@ -14,25 +14,25 @@ Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 async def read_frame(reader: asyncio.StreamReader) -> tuple[int, bytes]:
-    """Kind and body of the next one."""
+    """Read one frame and return its kind and body."""
     size = int.from_bytes(await reader.readexactly(4), "big")
     return (await reader.readexactly(1))[0], await reader.readexactly(size - 1)
 
 
 async def dial(address: Address, *begin: bytes) -> Stream:
-    """A connection that begins with these frames."""
+    """Open a connection and send the given frames."""
     reader, writer = await asyncio.open_connection(address.host, address.port)
     writer.writelines(begin)
     return reader, writer
 
 
 def greeting(who: Identity, target: str, lane: Lane = Lane.RAFT) -> bytes:
-    """The first frame of one who dials."""
+    """Return the handshake frame of a dialer."""
     return frame(HELLO, said((*introduce(who, NodeId(target)), (LANE, lane.value))))
 
 
 class Deaf:
-    """n2 of cluster c1, as far as anybody can tell."""
+    """A listener that poses as node n2 of cluster c1."""
 
     id = NodeId("n2")
 
@@ -42,7 +42,7 @@ class Deaf:
         self._streams: dict[Lane, asyncio.Future[Stream]] = {}
 
     async def take(self, lane: Lane) -> bytes:
-        """The next payload."""
+        """Read the next payload on ``lane``."""
         reader, _ = await self._stream(lane)
         while True:
             kind, body = await read_frame(reader)
@@ -53,7 +53,7 @@ class Deaf:
         return self._streams.setdefault(lane, asyncio.get_running_loop().create_future())
 
     async def open(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Somebody dials: greet, and live from then on."""
+        """Answer the handshake of an inbound connection, then keep the connection alive."""
         try:
             _, body = await read_frame(reader)
             lane = Lane(dict(heard(body))[LANE])
@@ -69,7 +69,7 @@ class Deaf:
 
 @asynccontextmanager
 async def deaf_peer(deaf: Deaf | None = None) -> AsyncIterator[Deaf]:
-    """Serve it."""
+    """Run a fake peer on a free loopback port."""
     deaf = deaf or Deaf()
     opened: set[asyncio.Task[None]] = set()
 

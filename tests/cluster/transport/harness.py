@@ -1,4 +1,4 @@
-"""Nodes that are nothing but their transport, on loopback, and a process that is one of them."""
+"""Test nodes that consist of only a peer transport on loopback. Run as a script, this module is one such node."""
 
 import asyncio
 import json
@@ -36,14 +36,14 @@ from tests.support.server_process import ROOT
 
 NOWHERE = Address("127.0.0.1", 1)
 PATIENCE_S = 20.0
-"""After so long a test fails; nothing is decided by it."""
+"""Upper bound on any wait. It only fails a hung test; no assertion depends on it."""
 
 
 Loop = Callable[[], asyncio.AbstractEventLoop]
 
 
 def run(test: Coroutine[Any, Any, None], loop: Loop = uvloop.new_event_loop) -> None:
-    """Run a test on the loop that nodes have; nothing may be left of it."""
+    """Run a test on uvloop, as nodes do, and assert that it leaks no tasks."""
 
     async def alone() -> None:
         async with asyncio.timeout(2 * PATIENCE_S):
@@ -64,7 +64,7 @@ class FirstIncarnation:
     def __call__(self, identity: Identity) -> Refused | None:
         known = self._known.setdefault(identity.node, identity.incarnation)
         if known != identity.incarnation:
-            text = f"{identity.node} was incarnation {known}, and comes as {identity.incarnation}"
+            text = f"{identity.node} had instance ID {known}, but now has {identity.incarnation}"
             return Refused(Reason.INCARNATION, text)
         return None
 
@@ -73,17 +73,17 @@ class NoQuestions:
     """A ``PeerRpcHandler`` that rejects every RPC."""
 
     def introduced(self, said: Said) -> Said:
-        raise ValueError("nobody answers here")
+        raise ValueError("RPCs are not supported")
 
     async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> MemberChangeResponse:
-        return MemberChangeResponse(result=MemberChangeResponse.NO_LEADER, message="nobody answers here")
+        return MemberChangeResponse(result=MemberChangeResponse.NO_LEADER, message="RPCs are not supported")
 
     def report(self, cluster: str) -> NodeStatusResponse:
-        raise Unavailable("nobody answers here")
+        raise Unavailable("RPCs are not supported")
 
 
 class Node:
-    """A node that remembers what its transport told it, and waits for it to tell more."""
+    """A transport whose callbacks are recorded, so that a test can wait for them."""
 
     def __init__(
         self,
@@ -109,7 +109,7 @@ class Node:
         self.told_removed: list[NodeId] = []
         self.pauses: list[float] = []
         self.pauses_end = True
-        """False: one that begins lasts for ever."""
+        """If false, every backoff sleep lasts forever."""
         self.metrics = Metrics()
         self._changed = asyncio.Event()
         handlers = Handlers(
@@ -144,7 +144,7 @@ class Node:
         self.peers.readdress(other.id, other.address)
 
     def belong(self, *others: "Node", cluster: str = "c1") -> None:
-        """It is of a cluster now, with these, and says where it listens."""
+        """Join a cluster with ``others`` and advertise this node's address."""
         identity = Identity(cluster, self.id, self.identity.incarnation, str(self.address))
         self.peers.belong(identity, {other.id: other.address for other in others})
 
@@ -155,7 +155,7 @@ class Node:
         return all(lane.connected for lane in self.peers.status()[other.id].values())
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait until the condition holds; looks whenever the transport says anything."""
+        """Wait until the condition holds, rechecking it after every transport callback."""
         async with asyncio.timeout(PATIENCE_S):
             while not condition():
                 self._changed.clear()
@@ -191,13 +191,13 @@ class Node:
         self._changed.set()
         if not self.pauses_end:
             await asyncio.Event().wait()
-        # Long enough that attempts do not fill the machine; that it is short changes nothing but the tests' duration.
+        # Sleep enough to avoid a busy loop. The shorter sleep affects only the duration of the tests.
         await asyncio.sleep(seconds / 50)
 
 
 @asynccontextmanager
 async def started(*nodes: Node) -> AsyncIterator[None]:
-    """Start the nodes, and introduce those that know each other's names."""
+    """Start the nodes and give each one the addresses of its configured peers."""
     try:
         for node in nodes:
             await node.peers.start()
@@ -213,7 +213,7 @@ async def started(*nodes: Node) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def connected(*nodes: Node) -> AsyncIterator[None]:
-    """Start the nodes, and wait until all streams are open."""
+    """Start the nodes and wait until all connections are open."""
     async with started(*nodes):
         for node in nodes:
             for other in nodes:
@@ -223,7 +223,7 @@ async def connected(*nodes: Node) -> AsyncIterator[None]:
 
 
 async def main(peer: Address, limits: PeerLimits) -> None:
-    """Be n2, peer of n1, until standard input ends; prints its port."""
+    """Run as n2, a peer of n1, until standard input closes. Print the port first."""
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(sys.stdin, ended.set)
     node = Node("n2", "n1", limits=limits)
@@ -235,7 +235,7 @@ async def main(peer: Address, limits: PeerLimits) -> None:
 
 @contextmanager
 def process(peer: Address, limits: dict[str, float]) -> Iterator[tuple[subprocess.Popen[str], Address]]:
-    """Run ``main`` as a process; answers it, and where it is."""
+    """Run ``main`` in a subprocess, and yield the process and its address."""
     command = [sys.executable, "-m", __name__, str(peer.port), json.dumps(limits)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=ROOT, text=True) as child:
         try:

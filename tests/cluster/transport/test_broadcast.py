@@ -1,4 +1,4 @@
-"""What is said beside the log reaches everybody once: those here, and those at other nodes."""
+"""Tests that a broadcast reaches every local and remote subscriber exactly once."""
 
 import asyncio
 import logging
@@ -17,7 +17,7 @@ Heard = list[tuple[str, bytes]]
 
 
 class Wire:
-    """The other nodes, who are told at once."""
+    """A transport that delivers broadcast payloads to the other nodes synchronously."""
 
     def __init__(self) -> None:
         self.told = list[bytes]()
@@ -50,10 +50,10 @@ def test_all_others_hear_it_once() -> None:
         assert (mine, here, there) == ([], said, [])
         await asyncio.sleep(1)
         assert there == said
-        assert len(wire.told) == 1, "what is said at once travels together"
-        assert back.told == [], "what was heard is not handed on"
-        deliver(NodeId("n1"), 1, b"of Raft")
-        assert raft == [b"of Raft"]
+        assert len(wire.told) == 1, "messages published together must share a payload"
+        assert back.told == [], "received messages must not be broadcast again"
+        deliver(NodeId("n1"), 1, b"raft message")
+        assert raft == [b"raft message"]
         one.unsubscribe(me)
         other.publish(object(), "a", b"x")
         assert mine == []
@@ -94,10 +94,10 @@ def test_broadcast_reaches_connected_peers() -> None:
             for node in (one, two):
                 await node.peers.start()
                 stack.push_async_callback(node.peers.stop)
-            one.peers.tell_all(b"nobody is there")
+            one.peers.tell_all(b"dropped")
             one.dials(two)
             await one.until(lambda: one.is_connected(two))
-            one.peers.tell_all(b"words")
-            await two.until(lambda: two.received[one.id] == [b"words"])
+            one.peers.tell_all(b"delivered")
+            await two.until(lambda: two.received[one.id] == [b"delivered"])
 
     run(main())

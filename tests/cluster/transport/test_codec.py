@@ -1,4 +1,4 @@
-"""What replicas tell each other fits what carries it, however much comes together."""
+"""Tests that encoded replica messages always fit the payload limits of their lane."""
 
 import pytest
 
@@ -32,7 +32,7 @@ N2, LAST = NodeId("n2"), 2**63 - 1
     ],
 )
 def test_a_node_that_was_stopped_answers_all_that_came_meanwhile(message: Message) -> None:
-    """Its payload was larger than one of heartbeats may be, and ended the node."""
+    """Regression: the replies of a resumed node exceeded the heartbeat payload limit and crashed it."""
     outbox = Outbox(Lane.RAFT, PeerLimits())
     told = 0
     for to, kind, payload in codec.pack([Addressed(N2, message)] * 5_000):
@@ -43,17 +43,17 @@ def test_a_node_that_was_stopped_answers_all_that_came_meanwhile(message: Messag
 
 
 PATH = "\u20ac" * 341
-"""As long as one may be."""
+"""A path of the maximum length."""
 LONGEST = Append(
     PATH, "t" * 256, b"x", True, bytes(256), Producer("\u00ff" * 256, LAST, LAST), Offset(10**16 - 1, 10**16 - 1)
 )
 FORK = Fork(PATH, Offset(10**16 - 1, 10**16 - 1), LAST)
 MANY = 20_000
-"""Writes that wait at one node, at most."""
+"""The maximum number of pending writes on one node."""
 
 
 def forwards(command: Command) -> list[PeerMessage]:
-    """As a follower gives them."""
+    """Batch copies of ``command`` as a follower does when it forwards them."""
     proposal = Proposal(Origin(LAST, LAST), command)
     each = MAX_ENTRY_BYTES // size_of(command)
     return [Forward((proposal,) * each, Term(1), 1, 0)] * (MANY // each)
@@ -70,10 +70,10 @@ def forwards(command: Command) -> list[PeerMessage]:
         [Refused(Reason.OVERLOADED, (LAST,) * 100, LAST, LAST, LAST)] * MANY,
         [ReadAnswer(LAST, Index(LAST))] * MANY,
     ],
-    ids=["appends", "creates", "deletes", "one read for many", "reads", "refusals", "answers"],
+    ids=["appends", "creates", "deletes", "one large read", "reads", "rejections", "read responses"],
 )
 def test_whatever_clients_ask_for_fits_its_stream(messages: list[PeerMessage]) -> None:
-    """Thousands of streams with long names, created at a follower at once, ended it."""
+    """Regression: creating thousands of streams with long names at once crashed a follower."""
     boxes = {lane: Outbox(lane, PeerLimits()) for lane in Lane}
     count = 0
     for _, kind, payload in codec.pack(Addressed(N2, message) for message in messages):
@@ -84,7 +84,7 @@ def test_whatever_clients_ask_for_fits_its_stream(messages: list[PeerMessage]) -
 
 @pytest.mark.parametrize("size", [10, 2 * MIB])
 def test_a_part_of_a_compacted_stream_fits_its_stream(size: int) -> None:
-    """What is kept was not counted: a leader that had proposed a large part, and lost its lead, ended."""
+    """Regression: the size estimate omitted retained data, so a former leader crashed forwarding a large part."""
     command = Compact(PATH, LAST, LAST, tuple(Kept(LAST, bytes(size)) for _ in range(100_000 // size or 1)))
     assert size_of(command) >= len(encode_proposals([Proposal(Origin(LAST, LAST), command)]))
     ((_, kind, payload),) = codec.pack([Addressed(N2, Forward((Proposal(Origin(1, 1), command),), Term(1), 1, 0))])

@@ -1,4 +1,4 @@
-"""Frames are found however the bytes come, and none is larger than it may be."""
+"""Tests for frame encoding, incremental decoding and the frame size limit."""
 
 import random
 
@@ -25,12 +25,12 @@ def test_payloads_are_frames() -> None:
     assert Frames(70_000).feed(b"".join(payloads(bodies))) == [(PAYLOAD, body) for body in bodies]
 
 
-@pytest.mark.parametrize("begins", [bytes(4), (902).to_bytes(4, "big"), b"GET / HTTP/1.1", b"\x16\x03\x01\x02"])
-def test_what_is_no_frame_is_told_by_its_length(begins: bytes) -> None:
+@pytest.mark.parametrize("data", [bytes(4), (902).to_bytes(4, "big"), b"GET / HTTP/1.1", b"\x16\x03\x01\x02"])
+def test_what_is_no_frame_is_told_by_its_length(data: bytes) -> None:
     frames = Frames(900)
     assert frames.feed(frame(HELLO, bytes(900))) != []
-    with pytest.raises(ValueError, match=r"^a frame of \d+ bytes$"):
-        frames.feed(begins)
+    with pytest.raises(ValueError, match=r"^invalid frame length \d+$"):
+        frames.feed(data)
 
 
 def test_a_greeting_is_heard_as_it_was_said() -> None:

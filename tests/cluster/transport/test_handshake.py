@@ -1,4 +1,4 @@
-"""Who may speak with whom."""
+"""Tests for building and validating the peer handshake."""
 
 import pytest
 
@@ -35,7 +35,7 @@ def test_it_says_where_clients_reach_it() -> None:
     peer = Identity("c1", N2, 5, clients="host:9")
     assert judge_dialer(OWN, anyone, introduce(peer, N1)) == peer
     assert judge_listener(OWN, N2, anyone, introduce(peer)) == peer
-    with pytest.raises(Refused, match=r"^malformed: the greeting names no address$"):
+    with pytest.raises(Refused, match=r"^malformed: handshake has an invalid address$"):
         judge_dialer(OWN, anyone, (*introduce(PEER, N1), (CLIENTS, "host")))
 
 
@@ -45,18 +45,18 @@ def test_it_says_with_what_it_began() -> None:
     assert judge_listener(OWN, N2, anyone, introduce(peer)) == peer
 
 
-@pytest.mark.parametrize("said", ["", "1 2 3", "1 2 3 4 5", "1 2 3 x", "1 2 3 -4", "1 2  3 4", "1 2 3 4\n"])
-def test_who_does_not_say_it_rightly_is_refused(said: str) -> None:
-    with pytest.raises(Refused, match=r"^malformed: the greeting does not say with what the node began$"):
-        judge_dialer(OWN, anyone, (*introduce(PEER, N1), (LIFE, said)))
+@pytest.mark.parametrize("state", ["", "1 2 3", "1 2 3 4 5", "1 2 3 x", "1 2 3 -4", "1 2  3 4", "1 2 3 4\n"])
+def test_who_does_not_say_it_rightly_is_refused(state: str) -> None:
+    with pytest.raises(Refused, match=r"^malformed: handshake has an invalid startup state$"):
+        judge_dialer(OWN, anyone, (*introduce(PEER, N1), (LIFE, state)))
 
 
 @pytest.mark.parametrize("reason", list(Reason))
 def test_why_it_was_refused_is_told_by_a_word_and_not_by_what_people_read(reason: Reason) -> None:
-    assert reason_in(str(Refused(reason, "it forgot: all"))) == (reason, "it forgot: all")
+    assert reason_in(str(Refused(reason, "text: with a colon"))) == (reason, "text: with a colon")
 
 
-@pytest.mark.parametrize("details", ["", "removed by whom?", "a newer build's word: x", " removed: x", "REMOVED: x"])
+@pytest.mark.parametrize("details", ["", "removed without colon", "future_reason: x", " removed: x", "REMOVED: x"])
 def test_of_other_words_none_is_made(details: str) -> None:
     assert reason_in(details)[0] is None
 
@@ -67,7 +67,7 @@ def test_a_member_that_is_not_known_here_may_be_one_elsewhere() -> None:
 
 
 def test_nobody_is_believed_before_this_node_is_of_a_cluster() -> None:
-    with pytest.raises(Refused, match="this is a node of no cluster yet"):
+    with pytest.raises(Refused, match="this node has not joined a cluster yet"):
         judge_dialer(Identity("", N1, 7), anyone, introduce(PEER, N1))
 
 
@@ -77,7 +77,7 @@ def test_what_a_newer_build_adds_does_not_disturb() -> None:
 
 
 @pytest.mark.parametrize(
-    ("who", "target", "reason"),
+    ("identity", "target", "reason"),
     [
         (Identity("c2", N2, 1), N1, Reason.CLUSTER),
         (Identity("c1", N2, 1), N3, Reason.TARGET),
@@ -90,36 +90,36 @@ def test_what_a_newer_build_adds_does_not_disturb() -> None:
         (Identity("", N2, 1), N1, Reason.MALFORMED),
     ],
 )
-def test_who_is_refused(who: Identity, target: NodeId | None, reason: Reason) -> None:
+def test_who_is_refused(identity: Identity, target: NodeId | None, reason: Reason) -> None:
     with pytest.raises(Refused, match=f"^{reason.value}: ") as refusal:
-        judge_dialer(OWN, anyone, introduce(who, target))
+        judge_dialer(OWN, anyone, introduce(identity, target))
     assert refusal.value.reason is reason
 
 
 @pytest.mark.parametrize(
-    ("who", "reason"),
+    ("identity", "reason"),
     [
         (Identity("c2", N2, 1), Reason.CLUSTER),
         (Identity("c1", N3, 1), Reason.TARGET),
         (Identity("c1", N1, 7), Reason.TARGET),
     ],
 )
-def test_whose_answer_is_refused(who: Identity, reason: Reason) -> None:
+def test_whose_answer_is_refused(identity: Identity, reason: Reason) -> None:
     with pytest.raises(Refused) as refusal:
-        judge_listener(OWN, N2, anyone, introduce(who))
+        judge_listener(OWN, N2, anyone, introduce(identity))
     assert refusal.value.reason is reason
 
 
 def test_nobody_is_asked_about_a_stranger() -> None:
     asked: list[Identity] = []
-    for who, target in ((Identity("c2", N2, 1), N1), (PEER, N3)):
+    for identity, target in ((Identity("c2", N2, 1), N1), (PEER, N3)):
         with pytest.raises(Refused):
-            judge_dialer(OWN, asked.append, introduce(who, target))
+            judge_dialer(OWN, asked.append, introduce(identity, target))
     assert asked == []
 
 
 def test_dialer_rejects_listener_that_accept_refuses() -> None:
     accept = FirstIncarnation()
     assert accept(Identity("c1", N2, 5)) is None
-    with pytest.raises(Refused, match=r"^instance_id: n2 was incarnation 5, and comes as 6$"):
+    with pytest.raises(Refused, match=r"^instance_id: n2 had instance ID 5, but now has 6$"):
         judge_listener(OWN, N2, accept, introduce(Identity("c1", N2, 6)))

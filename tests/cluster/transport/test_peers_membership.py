@@ -1,4 +1,4 @@
-"""Peers come and go while the transport runs: who is dialed, who is let in, and that nothing is left of who went."""
+"""Tests for adding and removing peers while the transport runs, and for one-shot RPCs."""
 
 import asyncio
 import contextlib
@@ -33,7 +33,7 @@ N2 = NodeId("n2")
 
 
 class Answers:
-    """What a node answers to questions."""
+    """An RPC handler that records requests and returns fixed responses."""
 
     def __init__(self, said: Said) -> None:
         self.said = said
@@ -49,30 +49,30 @@ class Answers:
         return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message="not today")
 
     def report(self, cluster: str) -> NodeStatusResponse:
-        raise RuntimeError("ours")
+        raise RuntimeError("injected failure")
 
 
 def test_members_are_dialed_and_former_members_are_not() -> None:
-    async def play() -> None:
+    async def main() -> None:
         one, two, three = Node("n1", "n2"), Node("n2", "n1"), Node("n3")
         async with connected(one, two), started(three):
             one.peers.set_members({three.id: three.address})
             three.peers.set_members({one.id: one.address})
             await one.until(lambda: one.is_connected(three))
             assert list(one.peers.status()) == ["n3"]
-            assert not one.send(two, b"to nobody")
+            assert not one.send(two, b"dropped")
             assert one.send(three, b"hello")
             await three.until(lambda: three.received[one.id] == [b"hello"])
             await one.until(lambda: "n2" in one.lost)
             one.peers.set_members({three.id: three.address})
-            assert one.send(three, b"again"), "one that stays keeps its streams"
+            assert one.send(three, b"again"), "an unchanged member must keep its connections"
             await three.until(lambda: len(three.received[one.id]) == 2)
 
-    run(play())
+    run(main())
 
 
 def test_a_member_that_is_named_elsewhere_is_dialed_there() -> None:
-    async def play() -> None:
+    async def main() -> None:
         one, two, moved = Node("n1", "n2"), Node("n2", "n1"), Node("n2", "n1")
         async with connected(one, two), started(moved):
             one.connected.clear()
@@ -81,33 +81,33 @@ def test_a_member_that_is_named_elsewhere_is_dialed_there() -> None:
             assert one.send(moved, b"here")
             await moved.until(lambda: moved.received[one.id] == [b"here"])
 
-    run(play())
+    run(main())
 
 
 def test_one_of_no_cluster_refuses_streams_and_answers_questions() -> None:
     said = Said(NodeId("n1"), 1)
 
-    async def play() -> None:
+    async def main() -> None:
         answers = Answers(said)
         one, two = Node("n1", cluster="", questions=answers), Node("n2", "n1")
         async with started(one, two):
-            await two.until(lambda: two.error("n1") == "refused: cluster: this is a node of no cluster yet")
+            await two.until(lambda: two.error("n1") == "rejected: cluster: this node has not joined a cluster yet")
             other = Said(N2, 2, "c1", begun=True)
             contacts = PeerRpcClient(PeerLimits())
             assert await contacts.introduce(str(one.address), other) == said
             assert answers.heard == [other]
             reply = await contacts.change(str(one.address), Remove(N2), "c1", handed_on=True)
             assert (reply.message, answers.changes) == ("not today", [(Remove(N2), "c1", True)])
-            # Then it is of one.
+            # After the node joins the cluster, connections succeed.
             one.belong(two)
             await one.until(lambda: one.is_connected(two))
             await two.until(lambda: two.is_connected(one))
 
-    run(play())
+    run(main())
 
 
 def test_whoever_has_its_answer_takes_no_place_any_more() -> None:
-    async def play() -> None:
+    async def main() -> None:
         said = Said(NodeId("n1"), 1)
         one = Node("n1", cluster="", questions=Answers(said))
         async with started(one):
@@ -116,18 +116,18 @@ def test_whoever_has_its_answer_takes_no_place_any_more() -> None:
             assert await reader.read() == b""
             writer.close()
 
-    run(play())
+    run(main())
 
 
 def test_questions_that_nobody_can_mean_are_refused() -> None:
-    async def play() -> None:
+    async def main() -> None:
         one = Node("n1", questions=Answers(Said(NodeId("n1"), 1)))
         async with started(one):
             for kind, body, why in (
-                (INTRODUCE, BootstrapStatus(node="n 1", instance_id=1).SerializeToString(), "a node has no name"),
-                (CHANGE, b"", "this build does not know what is asked for"),
-                (REPORT, b"\xff", "the question cannot be read"),
-                (REPORT, b"", "this node failed: RuntimeError"),
+                (INTRODUCE, BootstrapStatus(node="n 1", instance_id=1).SerializeToString(), "invalid node name"),
+                (CHANGE, b"", "unsupported membership change"),
+                (REPORT, b"\xff", "cannot decode RPC request"),
+                (REPORT, b"", "internal error: RuntimeError"),
             ):
                 reader, writer = await dial(one.address, frame(kind, body))
                 told, words = await read_frame(reader)
@@ -140,11 +140,11 @@ def test_questions_that_nobody_can_mean_are_refused() -> None:
                     assert await reader.read() == b""
                 writer.close()
 
-    run(play())
+    run(main())
 
 
 def test_whoever_cannot_be_asked_is_no_connection() -> None:
-    async def play() -> None:
+    async def main() -> None:
         contacts, said = PeerRpcClient(PeerLimits()), Said(NodeId("n1"), 1)
         for address in ("127.0.0.1:1", "nowhere", "no-such-host.invalid:1"):
             with pytest.raises(ConnectionError, match=r"^(127|nowhere|no-such)"):
@@ -153,14 +153,14 @@ def test_whoever_cannot_be_asked_is_no_connection() -> None:
                 await contacts.change(address, Remove(N2), "")
         nobody = Node("n1")
         async with started(nobody):
-            with pytest.raises(ConnectionError, match="nobody answers here"):
+            with pytest.raises(ConnectionError, match="RPCs are not supported"):
                 await contacts.introduce(str(nobody.address), said)
 
-    run(play())
+    run(main())
 
 
 def test_one_that_was_not_heard_of_gets_answers_if_it_says_where_it_listens() -> None:
-    async def play() -> None:
+    async def main() -> None:
         one, added, silent = Node("n1"), Node("n4", cluster=""), Node("n5", "n1")
         async with started(one, added, silent):
             added.belong(one)
@@ -168,15 +168,15 @@ def test_one_that_was_not_heard_of_gets_answers_if_it_says_where_it_listens() ->
             await one.until(lambda: added.id in one.peers.status() and one.is_connected(added))
             assert one.send(added, b"welcome")
             await added.until(lambda: added.received[one.id] == [b"welcome"])
-            assert one.moved == [("n4", str(added.address))], "once for both streams"
+            assert one.moved == [("n4", str(added.address))], "expected one report for both lanes"
             await silent.until(lambda: silent.is_connected(one))
             assert silent.id not in one.peers.status()
 
-    run(play())
+    run(main())
 
 
 def test_one_that_moved_and_says_so_is_found() -> None:
-    async def play() -> None:
+    async def main() -> None:
         one, moved = Node("n1", "n2"), Node("n2", cluster="")
         async with started(one, moved):
             one.peers.readdress(N2, NOWHERE)
@@ -185,14 +185,14 @@ def test_one_that_moved_and_says_so_is_found() -> None:
             assert one.peers.addresses == {N2: moved.address}
             assert one.moved == [(N2, str(moved.address))]
 
-    run(play())
+    run(main())
 
 
 def test_one_that_does_not_belong_any_more_is_not_heard_and_is_told_why() -> None:
-    async def play() -> None:
+    async def main() -> None:
         removed: set[str] = set()
         gone = Refused(Reason.INCARNATION, "it was removed")
-        one = Node("n1", "n2", "n3", accept=lambda who: gone if who.node in removed else None)
+        one = Node("n1", "n2", "n3", accept=lambda identity: gone if identity.node in removed else None)
         two, three = Node("n2", "n1"), Node("n3", "n1")
         async with started(one, two, three):
             for node in (two, three):
@@ -200,21 +200,21 @@ def test_one_that_does_not_belong_any_more_is_not_heard_and_is_told_why() -> Non
                 await one.until(lambda node=node: one.is_connected(node))  # type: ignore[misc]
             removed.add("n2")
             one.peers.set_members({three.id: three.address})
-            two.send(one, b"a word")
-            two.send(one, b"a large word", Kind.BULK)
-            told = "refused: instance_id: it was removed"
+            two.send(one, b"small")
+            two.send(one, b"large", Kind.BULK)
+            told = "rejected: instance_id: it was removed"
             await two.until(lambda: two.error("n1") == told)
             assert one.received[two.id] == []
             assert three.send(one, b"still here")
             await one.until(lambda: one.received[three.id] == [b"still here"])
 
-    run(play())
+    run(main())
 
 
 def test_who_speaks_to_this_node_is_answered_whatever_membership_it_has_come_to() -> None:
-    """One that joined learned of a membership without the leader that told it: it hung up, and was told no more."""
+    """Regression: a new member replayed a membership without the current leader, disconnected it, and stalled."""
 
-    async def play() -> None:
+    async def main() -> None:
         joined, leader = Node("n1", cluster=""), Node("n2", cluster="")
         async with started(joined, leader):
             joined.belong()
@@ -222,29 +222,29 @@ def test_who_speaks_to_this_node_is_answered_whatever_membership_it_has_come_to(
             await joined.until(lambda: "n2" in joined.peers.status() and joined.is_connected(leader))
             joined.peers.set_members({NodeId("n3"): NOWHERE})
             assert list(joined.peers.status()) == ["n3", "n2"]
-            assert joined.send(leader, b"go on")
-            await leader.until(lambda: leader.received[joined.id] == [b"go on"])
+            assert joined.send(leader, b"reply")
+            await leader.until(lambda: leader.received[joined.id] == [b"reply"])
 
-    run(play())
+    run(main())
 
 
 def test_no_more_are_dialed_than_there_may_be() -> None:
-    async def play() -> None:
+    async def main() -> None:
         one = Node("n1")
         async with started(one):
             one.peers.set_members({NodeId(f"m{number}"): NOWHERE for number in range(MAX_PEERS - 1)})
             for number in range(3):
-                who = Identity("c1", NodeId(f"s{number}"), 1, "127.0.0.1:1")
-                reader, writer = await dial(one.address, greeting(who, one.id))
+                identity = Identity("c1", NodeId(f"s{number}"), 1, "127.0.0.1:1")
+                reader, writer = await dial(one.address, greeting(identity, one.id))
                 assert (await read_frame(reader))[0] == HELLO
                 writer.close()
             assert len(one.peers.status()) == MAX_PEERS
 
-    run(play())
+    run(main())
 
 
 def test_many_changes_leave_nothing_behind() -> None:
-    async def play() -> None:
+    async def main() -> None:
         one, two = Node("n1", "n2"), Node("n2", "n1")
         async with connected(one, two):
             tasks, threads = len(asyncio.all_tasks()), threading.active_count()
@@ -256,10 +256,10 @@ def test_many_changes_leave_nothing_behind() -> None:
                 await asyncio.sleep(0)
             assert list(one.peers.status()) == ["n2"]
             async with asyncio.timeout(20):
-                while len(asyncio.all_tasks()) > tasks:  # noqa: ASYNC110  # nothing tells of it
+                while len(asyncio.all_tasks()) > tasks:  # noqa: ASYNC110  # There is no event to wait for.
                     await asyncio.sleep(0.01)
-            assert threading.active_count() <= threads + 1, "the one that looks up names"
+            assert threading.active_count() <= threads + 1, "only the DNS resolver thread may be added"
             assert one.send(two, b"still here")
             await two.until(lambda: two.received[one.id] == [b"still here"])
 
-    run(play())
+    run(main())

@@ -1,4 +1,4 @@
-"""A peer that is back says so by dialing: it is dialed at once, however long the back-off had become."""
+"""Tests that an inbound connection from a restarted peer cuts the reconnect backoff short."""
 
 import asyncio
 
@@ -12,9 +12,9 @@ N2 = NodeId("n2")
 
 
 def test_a_peer_that_is_back_is_dialed_at_once() -> None:
-    """In a rolling restart it may lead in the next moment, and commits nothing until this node can answer it."""
+    """In a rolling restart the peer may become the leader at once, and cannot commit until this node can reply."""
 
-    async def play() -> None:
+    async def main() -> None:
         one, gone = Node("n1", "n2"), Node("n2")
         one.pauses_end = False
         async with started(one):
@@ -28,13 +28,13 @@ def test_a_peer_that_is_back_is_dialed_at_once() -> None:
                 two.belong(one)
                 await one.until(lambda: one.is_connected(two))
 
-    run(play())
+    run(main())
 
 
 def test_a_peer_that_is_reached_and_hangs_up_is_not_dialed_sooner() -> None:
-    """Two that end each other's streams would hurry each other without end."""
+    """Otherwise two nodes that close each other's connections would redial in a busy loop."""
 
-    async def play() -> None:
+    async def main() -> None:
         one = Node("n1", "n2")
         one.pauses_end = False
         async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server, started(one):
@@ -46,4 +46,4 @@ def test_a_peer_that_is_reached_and_hangs_up_is_not_dialed_sooner() -> None:
             one.peers.found(Identity("c1", N2, 1, str(place)))
             assert asyncio.all_tasks() == before
 
-    run(play())
+    run(main())

@@ -1,4 +1,4 @@
-"""Nodes that show certificates to each other: whoever has none of this cluster's does not get a word in."""
+"""Tests for mutual TLS between peers: a node without a certificate from the cluster's CA is rejected."""
 
 import asyncio
 from pathlib import Path
@@ -16,7 +16,7 @@ from tests.support.certificates import Office
 
 
 def test_payloads_arrive_in_order_small_and_large(tmp_path: Path) -> None:
-    async def play() -> None:
+    async def main() -> None:
         office = Office(tmp_path)
         one, two = (
             Node(name, other, certificates=Certificates(office.files(name, asks=True)))
@@ -32,15 +32,15 @@ def test_payloads_arrive_in_order_small_and_large(tmp_path: Path) -> None:
             await two.until(lambda: len(two.received[one.id]) == 505)
             assert [each for each in two.received[one.id] if len(each) < 10] == payloads
 
-    run(play())
+    run(main())
 
 
-@pytest.mark.parametrize("who", ["another authority's", "nobody's"])
-def test_who_is_not_of_this_cluster_is_not_heard(tmp_path: Path, who: str) -> None:
-    async def play() -> None:
+@pytest.mark.parametrize("certificate", ["other CA", "none"])
+def test_who_is_not_of_this_cluster_is_not_heard(tmp_path: Path, certificate: str) -> None:
+    async def main() -> None:
         office, other = Office(tmp_path), Office(tmp_path, "other")
         one = Node("n1", "n2", certificates=Certificates(office.files("n1", asks=True)))
-        papers = Certificates(other.files("n2", asks=True)) if who != "nobody's" else None
+        papers = Certificates(other.files("n2", asks=True)) if certificate != "none" else None
         two = Node("n2", "n1", certificates=papers)
         async with started(one, two):
             await one.until(lambda: len(one.pauses) > 4)
@@ -50,4 +50,4 @@ def test_who_is_not_of_this_cluster_is_not_heard(tmp_path: Path, who: str) -> No
             with pytest.raises(ConnectionError):
                 await PeerRpcClient(PeerLimits(), papers).introduce(str(one.address), Said(NodeId("n2"), 2, "c1"))
 
-    run(play())
+    run(main())

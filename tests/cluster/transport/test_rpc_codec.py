@@ -1,4 +1,4 @@
-"""What nodes say and ask, to protobuf and back: whatever can be said arrives, and what cannot be is a ValueError."""
+"""Tests that valid peer RPC messages round-trip through protobuf and invalid ones raise ValueError."""
 
 from collections.abc import Callable
 from typing import Any
@@ -46,9 +46,9 @@ WISHES: st.SearchStrategy[Asked] = st.one_of(
 
 
 @given(SAID)
-def test_what_a_node_says_arrives(said: Said) -> None:
-    message = pb.BootstrapStatus.FromString(said_to_wire(said).SerializeToString())
-    assert said_from_wire(message) == said
+def test_what_a_node_says_arrives(info: Said) -> None:
+    message = pb.BootstrapStatus.FromString(said_to_wire(info).SerializeToString())
+    assert said_from_wire(message) == info
 
 
 @given(st.lists(MEMBERS))
@@ -57,11 +57,11 @@ def test_members_arrive(members: list[Member]) -> None:
 
 
 @given(WISHES, st.text(max_size=5), st.booleans())
-def test_what_is_asked_for_arrives(wish: Asked, cluster: str, handed_on: bool) -> None:
-    message = pb.MemberChangeRequest.FromString(wish_to_wire(wish, cluster, handed_on=handed_on).SerializeToString())
-    arrived = wish_from_wire(message)
-    assert (type(arrived), arrived) == (type(wish), wish)
-    assert (message.cluster, message.forwarded) == (cluster, handed_on)
+def test_what_is_asked_for_arrives(change: Asked, cluster: str, forwarded: bool) -> None:
+    message = pb.MemberChangeRequest.FromString(wish_to_wire(change, cluster, handed_on=forwarded).SerializeToString())
+    decoded = wish_from_wire(message)
+    assert (type(decoded), decoded) == (type(change), change)
+    assert (message.cluster, message.forwarded) == (cluster, forwarded)
 
 
 NO_NODES = ("", "-n1", ".", "n 1", "n\n1", "n\u00e9", "n" * 64)
@@ -87,15 +87,15 @@ MALFORMED_SAID = [
     *(introduction(node=name) for name in NO_NODES),
     *(introduction(instance_id=number) for number in NO_INCARNATIONS),
     *(introduction(cluster=text) for text in (" ", "c\n", "c" * 65, "\u00e9")),
-    *(introduction(founding_members=[member(), each]) for each in MALFORMED_MEMBERS),
+    *(introduction(founding_members=[member(), malformed]) for malformed in MALFORMED_MEMBERS),
     *(introduction(initial_members=[member(node=name)]) for name in NO_NODES),
     *(introduction(initial_members=[member(address=text)]) for text in NO_ADDRESSES),
     pb.BootstrapStatus(),
 ]
 MALFORMED_WISHES = [
     pb.MemberChangeRequest(),
-    *(pb.MemberChangeRequest(join=each) for each in MALFORMED_MEMBERS),
-    *(pb.MemberChangeRequest(add=each) for each in MALFORMED_MEMBERS),
+    *(pb.MemberChangeRequest(join=malformed) for malformed in MALFORMED_MEMBERS),
+    *(pb.MemberChangeRequest(add=malformed) for malformed in MALFORMED_MEMBERS),
     *(pb.MemberChangeRequest(promote=name) for name in NO_NODES),
     *(pb.MemberChangeRequest(remove=name) for name in NO_NODES),
     *(pb.MemberChangeRequest(transfer=name) for name in NO_NODES if name),
@@ -110,7 +110,9 @@ def test_what_the_malformed_are_made_from_is_lawful() -> None:
 
 
 @pytest.mark.parametrize(
-    ("read", "messages"), [(said_from_wire, MALFORMED_SAID), (wish_from_wire, MALFORMED_WISHES)], ids=["said", "wish"]
+    ("read", "messages"),
+    [(said_from_wire, MALFORMED_SAID), (wish_from_wire, MALFORMED_WISHES)],
+    ids=["bootstrap info", "change request"],
 )
 def test_what_is_malformed_is_refused(read: Callable[[Any], object], messages: list[Any]) -> None:
     for message in messages:

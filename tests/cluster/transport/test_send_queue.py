@@ -1,4 +1,4 @@
-"""What waits for a peer: order, priority, bounds, and what is lost when they are reached."""
+"""Tests for the send queue: ordering, priority, limits, and what is dropped on overflow."""
 
 import random
 from collections import deque
@@ -57,7 +57,7 @@ def test_a_full_queue_takes_nothing_until_half_of_it_is_gone_but_heartbeats() ->
     outbox = Outbox(Lane.RAFT, SMALL)
     taken = [outbox.put(b"x" * 100, Kind.RAFT) for _ in range(12)]
     assert taken == [True] * 10 + [False] * 2
-    assert not outbox.put(b"", Kind.RAFT), "a small one must not overtake those that were lost"
+    assert not outbox.put(b"", Kind.RAFT), "a small payload must not overtake dropped ones"
     assert outbox.put(b"beat", Kind.HEARTBEAT)
     assert (outbox.full, outbox.dropped) == (True, 3)
     while outbox.queued_bytes > 500:
@@ -77,7 +77,7 @@ def test_many_that_weigh_nothing_fill_it_too() -> None:
 
 
 def test_a_large_one_is_taken_behind_small_ones_and_nothing_behind_it() -> None:
-    """It was refused as long as anything waited: a snapshot with large appends began anew for ever."""
+    """Regression: a large payload was rejected unless the queue was empty, so a snapshot restarted forever."""
     outbox = Outbox(Lane.BULK, PeerLimits())
     assert outbox.put(bytes(1000), Kind.BULK)
     assert outbox.put(bytes(16 * MIB), Kind.BULK)
@@ -104,7 +104,7 @@ def test_one_that_is_larger_than_the_queue_is_taken_when_nothing_else_waits() ->
 def test_what_never_fits_its_stream_is_a_mistake_of_its_maker(kind: Kind, size: int) -> None:
     outbox = Outbox(kind.lane, PeerLimits())
     assert outbox.put(bytes(size), kind)
-    with pytest.raises(ValueError, match=f"{kind.value} payload of {size + 1} bytes; at most {size}"):
+    with pytest.raises(ValueError, match=f"{kind.value} payload of {size + 1} bytes exceeds the limit of {size} bytes"):
         outbox.put(bytes(size + 1), kind)
 
 
@@ -118,7 +118,7 @@ def test_clearing_counts_what_is_lost() -> None:
 
 
 def test_against_a_plain_queue(seed: int) -> None:
-    """Whatever is put and taken: the order of each kind is kept, nothing is doubled, and all are accounted for."""
+    """Random puts and pops must keep the order of each kind, duplicate nothing, and account for every payload."""
     rng = random.Random(seed)
     outbox, waiting, given, out = Outbox(Lane.RAFT, SMALL), deque[bytes](), 0, 0
     for number in range(2000):

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.robustness.chaos.client import BrokenError, Connection, NotSentError
 from tests.support.server_process import LISTENERS, LOOPBACK, Process, Server
 
-STATE = re.compile(rb"\]leader: (\S+) in term (\d+), led by (\S+)")
+STATE = re.compile(rb"\]leader: (\S+) in term (\d+), (?:led by (\S+)|no leader)")
 START_LIMIT = 60.0
 
 
@@ -154,7 +154,7 @@ class Cluster:
         found = STATE.search(answer.body)
         if found is None:
             return "unclear", 0, ""
-        role, term, leader = found[1].decode(), int(found[2]), found[3].decode()
+        role, term, leader = found[1].decode(), int(found[2]), (found[3] or b"nobody").decode()
         if leader != "nobody" and term not in self.terms:
             self.terms[term] = leader
             self.changes.append((self._now(), term, leader))

@@ -42,7 +42,7 @@ async def remove(cluster: Cluster, node: Node) -> None:
             code, words = await command(cluster, "remove", node.name)
             if code == 0 or node.name not in {name for name, _ in (await members(cluster)).items()}:
                 break
-            assert "Next step" in words or "ask again" in words, words
+            assert "Next step" in words or "retry" in words, words
             await asyncio.sleep(AGAIN_S)
     cluster.nodes.remove(node)
 

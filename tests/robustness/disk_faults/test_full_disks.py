@@ -124,7 +124,7 @@ def test_one_disk_runs_full_and_the_cluster_goes_on(tmp_path: Path) -> None:
             for at in servers.values():
                 write(at)
                 assert httpx.get(at.stream("s")).text == written
-            assert "not fit to lead" in readiness(small)
+            assert "too little to be the leader" in readiness(small)
 
             # What others append fills the rest of it, until nothing more is taken; and they go on.
             others = [each for each in servers.values() if each is not small]
@@ -150,7 +150,7 @@ def test_one_disk_runs_full_and_the_cluster_goes_on(tmp_path: Path) -> None:
             answer = httpx.get(f"{small.ops_url}/readyz?verbose")
             assert answer.status_code == 503
             assert "[-]disk" in answer.text
-            assert "nothing is taken from the leader" in answer.text
+            assert "not accepting entries from the leader" in answer.text
             rows = json.loads(admin(targets, "status", "-o", "json"))["members"]
             assert next(row for row in rows if row["node"] == "n1")["lag"] > 0
             assert httpx.get(f"{small.ops_url}/livez").status_code == 200

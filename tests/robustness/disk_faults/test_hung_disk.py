@@ -73,7 +73,7 @@ def test_a_table_file_that_hangs_does_not_hold_the_process(tmp_path: Path) -> No
     assert status in (429, 503, 409), "admission closes"
     assert server.shim.counts(rule)[1], "the disk hangs"
     assert process.terminate(60) == 1
-    assert "the disk does not answer" in process.errors
+    assert "the disk is not responding" in process.errors
     server.shim.clear()
     server.start()
     assert content(server, "a").startswith(stored)

@@ -137,11 +137,17 @@ def test_what_one_node_takes_every_node_shows(three_nodes: LocalCluster) -> None
     assert [httpx.get(stream).text for stream in streams] == ["0 1 2 "] * 3
 
 
-def test_logs_have_the_name_of_their_node_in_front(three_nodes: LocalCluster) -> None:
-    assert three_nodes.process is not None
-    lines = three_nodes.process.errors.splitlines()
-    assert {line[:5] for line in lines} == {f"{name} | " for name in three_nodes.names}
-    assert any("became leader" in line for line in lines if line.startswith(three_nodes.leader()))
+def test_logs_have_the_name_of_their_node_in_front(tmp_path: Path) -> None:
+    """A healthy cluster also logs nothing above INFO, from bootstrap through Ctrl-C."""
+    with running_cluster(folder=tmp_path) as cluster:
+        assert cluster.process is not None
+        leader = cluster.leader()
+        os.kill(cluster.process.pid, signal.SIGINT)
+        assert cluster.process.wait() == 0
+        lines = cluster.process.errors.splitlines()
+    assert {line[:5] for line in lines} == {f"{name} | " for name in cluster.names}
+    assert any("became leader" in line for line in lines if line.startswith(leader))
+    assert [line for line in lines if not re.match(r"n\d \| \S+ INFO ", line)] == []
 
 
 def test_a_second_cluster_on_the_same_directory_is_refused_and_its_nodes_are_ended(
