@@ -141,7 +141,7 @@ async def secured(root: Path, folder: Path) -> None:
         ask = "import sys, httpx; print(httpx.get(sys.argv[1], verify=False).text)"
         for name, port in ((nodes[0], 4437), (gateways[0], 4537)):
             said = await kubernetes.execute(name, "python", "-c", ask, f"https://127.0.0.1:{port}/v1/stream/a")
-            assert "this takes a token" in said
+            assert "authentication required" in said
         assert kubernetes.restarts == []
 
 

@@ -55,10 +55,10 @@ def test_it_is_found_out_marked_and_replaced_and_nothing_is_lost(tmp_path: Path)
         (old.folder / "copy").rename(old.folder / "data")
         process = old.launch()
         assert process.wait() == 1
-        assert "is an older image of itself: it had term" in process.errors
+        assert "was rolled back to an older copy: it had reached term" in process.errors
         assert "It can no longer be used. Next step: restart this node" in process.errors
         assert not any(line.startswith("ready ") for line in process.said), "it served nobody"
-        assert "is an older image of itself" in (old.folder / "data" / "needs-repair").read_text()
+        assert "was rolled back to an older copy" in (old.folder / "data" / "needs-repair").read_text()
         assert any("rejected peer handshake" in each.process.errors for each in others if each.process is not None)
 
         # Alone it says what it waits for, and touches nothing: also those who forgot why it was refused do not hear it.
@@ -66,7 +66,7 @@ def test_it_is_found_out_marked_and_replaced_and_nothing_is_lost(tmp_path: Path)
             each.kill()
         old.launch()
         until(lambda: "waiting to rejoin the cluster" in readiness(old), "it does not say what it waits for")
-        assert "is an older image of itself" in readiness(old)
+        assert "was rolled back to an older copy" in readiness(old)
         assert httpx.get(f"{old.ops_url}/readyz").status_code == 503
         assert (old.folder / "data" / "needs-repair").exists()
         start(*others)
@@ -106,8 +106,8 @@ def test_an_image_from_before_there_were_others_is_found_out_too(tmp_path: Path)
         (first.folder / "data" / "identity.tmp").mkdir()
         process = first.launch()
         assert process.wait() == 1
-        assert "is an older image of itself" in process.errors
-        assert "is an older image of itself" in (first.folder / "data" / "needs-repair").read_text()
+        assert "was rolled back to an older copy" in process.errors
+        assert "was rolled back to an older copy" in (first.folder / "data" / "needs-repair").read_text()
         assert identity(first).others == ()
         (first.folder / "data" / "identity.tmp").rmdir()
         process = first.launch()

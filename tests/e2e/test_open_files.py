@@ -93,7 +93,7 @@ def test_as_many_connections_as_fit_and_the_store_goes_on(
         for client in clients:
             client.close()
         until(lambda: not refused(server), "connections are taken again")
-        assert "cannot accept" not in server.process.errors
+        assert "failed to accept" not in server.process.errors
 
 
 def test_too_few_for_any_use(tmp_path: Path) -> None:
@@ -133,7 +133,8 @@ def test_without_descriptors_connections_wait_and_those_there_go_on(
             assert ask(there, "POST", b"x") == 204
         assert waiting()
         assert [line.partition("WARNING ")[2] for line in errors] == [
-            "listening: http: cannot accept connections: Too many open files; they wait until that is over"
+            "net.listener: failed to accept connections; retrying while they wait in the backlog "
+            "listener=http error=Too many open files"
         ]
         resource.prlimit(pid, resource.RLIMIT_NOFILE, before)
         for client in late:

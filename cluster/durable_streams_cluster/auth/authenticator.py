@@ -1,4 +1,7 @@
-"""Who asks: identified by what came with a request, remembered until that ends or the policy changes."""
+"""Authentication: resolves request credentials to a principal.
+
+Results are cached until the token expires or the policy changes.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -16,24 +19,27 @@ from durable_streams_cluster.common.errors import Unauthenticated
 from durable_streams_cluster.telemetry.metrics import Metric, counter
 
 SPREAD_S = 3.0
-"""When all who read have to come again, they do so within that time: a change holds everywhere within five seconds."""
+"""Interval over which live readers are disconnected after a policy change, to spread out their reconnects.
+
+It is short enough for a change to take effect everywhere within five seconds.
+"""
 REMEMBERED = 10_000
-"""Principals. Whoever is forgotten is judged anew, which takes some 100 µs."""
+"""Size of the principal cache. An evicted principal is authenticated again, which takes about 100 µs."""
 
 MOST_SUBJECT = 255
-"""Characters (OpenID Connect Core, section 2)."""
+"""Maximum length of a subject, in characters (OpenID Connect Core, section 2)."""
 
 
 class Shown(NamedTuple):
-    """What came with a request."""
+    """The credentials presented with a request."""
 
     token: str | None = None
     names: tuple[str, ...] = ()
-    """Of the client's certificate, which its connection has proven."""
+    """The names in the client certificate, already verified by the TLS handshake."""
 
 
 class Guard:
-    """Of one node or gateway."""
+    """Authenticates the requests to a node or gateway against the current policy."""
 
     def __init__(self, policy: Policy, keys: Keys, clock: Clock) -> None:
         self._policy = policy
@@ -43,22 +49,22 @@ class Guard:
         self._principals: dict[Shown, Principal] = {}
         self._usages: dict[str, Usage] = {}
         self.counted: defaultdict[str, Counted] = defaultdict(Counted)
-        """By entry of the policy: who that is has a name, and there are few."""
+        """Usage counters by policy entry. Entries are named and few, so they are safe as metric labels."""
         self.on_change: list[Callable[[], None]] = []
-        """Called when who was let in before may not be any more."""
+        """Callbacks that run when previously authenticated principals may have lost access."""
 
     def adopt(self, policy: Policy) -> None:
-        """Judge by this one from now on, also those who are here."""
+        """Replace the policy. The new one also applies to principals that are already authenticated."""
         self._policy = policy
         self.judge_again()
 
     @property
     def bounds_storage(self) -> bool:
-        """See ``Policy``."""
+        """Whether the policy sets any storage quota."""
         return self._policy.bounds_storage
 
     def bounds_of(self, owner: str) -> Bounds:
-        """See ``Policy``."""
+        """Return the limits that apply to the owner of a stream."""
         return self._policy.bounds_of(owner)
 
     def collect_metrics(self) -> Iterator[Metric]:
@@ -71,19 +77,24 @@ class Guard:
         )
 
     def judge_again(self) -> None:
-        """Believe nobody any more because of what was found before."""
+        """Invalidate all authenticated principals, so that each has to authenticate again."""
         self._era.over, self._era = True, Era()
         self._principals.clear()
         for changed in self.on_change:
             changed()
 
     def known(self, shown: Shown) -> Principal | None:
-        """Who that is, if it was found out before and still holds."""
+        """Return the cached principal for these credentials, if it is still valid."""
         principal = self._principals.get(shown)
         return principal if principal is not None and principal.holds(self._clock.wall_ms()) else None
 
     async def identify(self, shown: Shown) -> Principal:
-        """Who that is. Raises Unauthenticated; Unavailable: an issuer's keys cannot be had."""
+        """Authenticate the credentials and return their principal.
+
+        Raises:
+            Unauthenticated: The credentials are missing or invalid.
+            Unavailable: The JWKS of the token's issuer cannot be loaded.
+        """
         principal = self.known(shown)
         if principal is not None:
             return principal
@@ -93,7 +104,7 @@ class Guard:
         except Rejected as why:
             raise Unauthenticated(str(why), shown=True) from None
         if era.over:
-            return await self.identify(shown)  # It changed while an issuer was asked for its keys.
+            return await self.identify(shown)  # The policy or keys changed during a JWKS fetch.
         if len(self._principals) >= REMEMBERED:
             self._principals.clear()
         self._principals[shown] = principal
@@ -104,7 +115,7 @@ class Guard:
         if known is not None:
             return self._principal(known)
         if self._policy.anonymous is None:
-            raise Unauthenticated("this takes a token, and none was sent", shown=False)
+            raise Unauthenticated("authentication required: no token was sent", shown=False)
         return self._principal(self._policy.anonymous, anonymous=True)
 
     async def _of_token(self, token: str) -> Principal:
@@ -114,7 +125,7 @@ class Guard:
             return self._principal(known)
         issuer = self._policy.issuers.get(issuer_of(token))
         if issuer is None:
-            raise Rejected("the token's issuer is not believed here")
+            raise Rejected("token issuer is not trusted")
         believed = await self._believed(token, issuer)
         name = f"{issuer.name} {_called(believed.subject) or digest.hex()[:16]}"
         usage = self._usage(name, issuer.bounds, believed.grants)
@@ -135,7 +146,7 @@ class Guard:
         return Principal(grants, self._era, self.counted[name], NEVER, usage, name=name, anonymous=anonymous)
 
     def _usage(self, name: str, bounds: Bounds, grants: Grants) -> Usage | None:
-        """The same for whoever comes again, with another token perhaps."""
+        """Return the principal's rate limiter, which all of its tokens share, or None if it is not limited."""
         if not bounds.of_traffic or grants.is_gateway:
             return None
         usage = self._usages.get(name)
@@ -147,7 +158,10 @@ class Guard:
 
 
 def _called(subject: str) -> str:
-    """A subject as part of a name that is kept with each stream: one that is long, or is no text, by its SHA-256."""
+    """Return the subject in a form that fits an owner name, which is stored with each stream.
+
+    A subject that is too long or not printable is replaced by its SHA-256 digest.
+    """
     if len(subject) <= MOST_SUBJECT and subject.isprintable():
         return subject
     return sha256(subject.encode("utf-8", "surrogatepass")).hexdigest()

@@ -1,4 +1,4 @@
-"""Public keys of other issuers: read when they are needed, and again when they may have changed."""
+"""Cache of the public keys (JWKS) of external issuers, loaded on demand and refreshed periodically."""
 
 import asyncio
 import logging
@@ -10,42 +10,46 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Unavailable
 
 AGAIN_MS = 10_000
-"""Whoever sends keys that nobody knows has an issuer asked no more often."""
+"""Minimum interval between fetches, so that tokens with unknown key IDs cannot flood an issuer."""
 FRESH_MS = 300_000
-"""A key that its issuer withdraws is believed for so long."""
+"""Age at which a JWKS from a URL is fetched again. A revoked key stays trusted for this long."""
 
 log = logging.getLogger(__name__)
 
 Read = Callable[[str], Awaitable[bytes]]
-"""What a URL or a file holds. Raises OSError, ValueError."""
+"""Returns the contents of a URL or file. Raises OSError or ValueError."""
 
 
 class Keys:
-    """Of all issuers of one policy after the other."""
+    """The public keys of all issuers. The cache outlives policy reloads."""
 
     def __init__(self, read: Read, clock: Clock) -> None:
         self._read = read
         self._clock = clock
         self._found: dict[str, tuple[bytes, tuple[Key, ...]]] = {}
-        """By where they are; with the text that they were read from."""
+        """The raw document and its parsed keys, by JWKS location."""
         self._changed: set[str] = set()
-        """Where others were found than before, whoever had them read, since the last look."""
+        """Locations whose keys changed since the last ``look``, including changes that a request's fetch discovered."""
         self._asked_ms: dict[str, int] = {}
         self._asking: dict[str, asyncio.Task[None]] = {}
         self._reading: dict[str, asyncio.Lock] = {}
         self.problems: dict[str, str] = {}
-        """Why they could not be read the last time."""
+        """The error of the latest load, for each location where it failed."""
 
     async def of(self, issuer: Issuer) -> tuple[Key, ...]:
-        """Its keys. Raises Unavailable: they could never be read."""
+        """Return the issuer's keys, loading them on first use.
+
+        Raises:
+            Unavailable: No load has succeeded yet.
+        """
         if issuer.jwks not in self._found:
             await self.renew(issuer)
         if issuer.jwks not in self._found:
-            raise Unavailable(f"the keys of {issuer.name} cannot be had now, so that nobody knows who asks")
+            raise Unavailable(f"cannot verify token: failed to load the JWKS of issuer {issuer.name!r}")
         return self._found[issuer.jwks][1]
 
     async def renew(self, issuer: Issuer) -> None:
-        """Read them again, if that was not done just now; together with whoever wants the same."""
+        """Reload the issuer's keys, at most once per ``AGAIN_MS``. Concurrent callers share one fetch."""
         where = issuer.jwks
         asking = self._asking.get(where)
         if asking is None:
@@ -58,7 +62,10 @@ class Keys:
         await asyncio.shield(asking)
 
     async def look(self, issuer: Issuer) -> bool:
-        """Whether they changed since the last look: a file's at once, a URL's after a while."""
+        """Return whether the issuer's keys changed since the last call.
+
+        A file is reloaded on every call, and a URL once per ``FRESH_MS``.
+        """
         where = issuer.jwks
         if where not in self._found:
             return False
@@ -71,7 +78,7 @@ class Keys:
         return changed
 
     async def _renew(self, issuer: Issuer) -> None:
-        # One after the other: what was read first must not take the place of what was read since.
+        # Serialize loads, so that an older result cannot overwrite a newer one.
         async with self._reading.setdefault(issuer.jwks, asyncio.Lock()):
             await self._take(issuer)
 
@@ -83,7 +90,8 @@ class Keys:
                 self._changed.add(issuer.jwks)
             self._found[issuer.jwks] = found
             self.problems.pop(issuer.jwks, None)
-        except (OSError, ValueError) as error:  # What was found before goes on being believed.
+        except (OSError, ValueError) as error:  # The previously loaded keys stay in use.
             if self.problems.get(issuer.jwks) != str(error):
-                log.error("the keys of %s cannot be read from %s: %s", issuer.name, issuer.jwks, error)  # noqa: TRY400
+                fields = {"issuer": issuer.name, "location": issuer.jwks, "error": str(error)}
+                log.error("failed to load JWKS", extra={"fields": fields})  # noqa: TRY400
             self.problems[issuer.jwks] = str(error)

@@ -1,8 +1,8 @@
-"""Whether a token is believed, and what it grants (RFC 7519, 8725). Pure: keys and time are arguments.
+"""JWT verification (RFC 7519, RFC 8725). The functions are pure: keys and the time are arguments.
 
-Whose keys and which algorithms count follows from the issuer's entry in the policy alone. What a token says
-of itself has no say in that: ``alg`` must be what the key is for, ``kid`` only chooses among the issuer's keys, and
-``jwk``, ``jku``, ``x5u`` and their like are not looked at.
+Only the issuer's policy entry determines the acceptable keys and algorithms; the token's header cannot extend them.
+``alg`` must match the key's algorithm, ``kid`` only selects among the issuer's keys, and ``jwk``, ``jku``, ``x5u`` and
+similar parameters are ignored.
 """
 
 import json
@@ -16,23 +16,23 @@ from durable_streams_cluster.auth.scopes import Grants, only_grants
 
 MOST_BYTES = 8 * 1024
 LEEWAY_S = 10
-"""Clocks differ."""
+"""Tolerated clock skew between the issuer and this node."""
 MOST_S = 1 << 40
-"""Later than any time that somebody means."""
+"""Upper bound for time claims, in Unix seconds. It is later than any plausible date."""
 
 _OPTIONS: Mapping[str, bool] = {
-    # Of times, which are looked at below.
+    # Time claims are checked separately, against the caller's clock.
     **dict.fromkeys(("verify_exp", "verify_nbf", "verify_iat"), False),
     "enforce_minimum_key_length": True,
 }
 
 
-class Rejected(Exception):  # its text is for whoever sent the token
-    """A token that is not believed. The text says why, and repeats nothing of it."""
+class Rejected(Exception):
+    """A token failed verification. The message is sent to the client and never quotes the token."""
 
 
 class UnknownKey(Rejected):
-    """The issuer may have a key since that is not known here."""
+    """The token names a key that is not cached. The issuer may have rotated its keys."""
 
 
 class Key(NamedTuple):
@@ -44,82 +44,90 @@ class Key(NamedTuple):
 
 
 class Believed(NamedTuple):
-    """What a token says, once it is believed."""
+    """The claims of a verified token."""
 
     subject: str
     grants: Grants
     until_ms: int
-    """Wall time, in Unix milliseconds."""
+    """Expiry time, including leeway, in Unix milliseconds."""
 
 
 def read_keys(text: str | bytes, algorithms: Sequence[str]) -> tuple[Key, ...]:
-    """The keys of a JWK set (RFC 7517) that sign with one of these. Raises ValueError: it is none, or has none."""
+    """Parse a JWK set (RFC 7517) and return its signing keys for the given algorithms.
+
+    Raises:
+        ValueError: The text is not a JWK set, or the set has no such key.
+    """
     try:
         found = jwt.PyJWKSet.from_dict(json.loads(text)).keys
     except (jwt.PyJWTError, ValueError, RecursionError, AttributeError, TypeError):
-        raise ValueError("it is no JWK set with a public key") from None
+        raise ValueError("invalid JWKS: expected a JWK set with at least one public key") from None
     keys = tuple(
         Key(each.key_id, each.algorithm_name, each)
         for each in found
         if each.algorithm_name in algorithms and each.public_key_use in (None, "sig")
     )
     if not keys:
-        raise ValueError(f"it has no key for {', '.join(algorithms)}")
+        raise ValueError(f"invalid JWKS: no signing key for {', '.join(algorithms)}")
     return keys
 
 
 def issuer_of(token: str) -> str:
-    """Who is said to have made it. Raises Rejected: it is no token."""
+    """Return the token's ``iss`` claim without verifying it.
+
+    Raises:
+        Rejected: The token is too long or is not a JWT.
+    """
     if len(token) > MOST_BYTES:
-        raise Rejected(f"the token is longer than {MOST_BYTES} bytes")
+        raise Rejected(f"token is longer than {MOST_BYTES} bytes")
     try:
         claims = jwt.decode(token, options={"verify_signature": False})
     except (jwt.PyJWTError, ValueError):
-        raise Rejected("it is not a token that is known here") from None
+        raise Rejected("unknown or malformed token") from None
     issuer = claims.get("iss")
     return issuer if isinstance(issuer, str) else ""
 
 
 def verify(token: str, issuer: Issuer, keys: Sequence[Key], now_ms: int) -> Believed:
-    """What the token grants.
+    """Verify a token and return its subject, scopes and expiry time.
 
     Args:
-        token: As it was sent; ``issuer_of`` knows it.
-        issuer: Who is said to have made it.
-        keys: Of the issuer, where it signs with none of ``issuer.secrets``.
+        token: The encoded JWT, already accepted by ``issuer_of``.
+        issuer: The policy entry that matches the token's ``iss`` claim.
+        keys: The issuer's public keys. Unused if the issuer has shared secrets.
         now_ms: Wall time, in Unix milliseconds.
 
     Raises:
-        Rejected: it is not believed.
-        UnknownKey: it names a key that is not among ``keys``.
+        Rejected: The token is invalid.
+        UnknownKey: The token names a key that is not in ``keys``.
     """
     header = _header(token)
     if header.get("alg") not in issuer.algorithms:
-        raise Rejected(f"tokens of this issuer are signed with {' or '.join(issuer.algorithms)}")
+        raise Rejected(f"tokens of this issuer must be signed with {' or '.join(issuer.algorithms)}")
     claims = _claims(token, issuer, keys, header)
     until_s = _until(claims, now_ms / 1000)
     subject = claims.get("sub", "")
     try:
         return Believed(subject, issuer.grants(subject, _claimed(claims, issuer)), until_s * 1000)
     except ValueError as error:
-        raise Rejected(f"the token grants nothing: {error}") from None
+        raise Rejected(f"cannot derive scopes from token: {error}") from None
 
 
 def _header(token: str) -> dict[str, Any]:
     try:
         return jwt.get_unverified_header(token)
     except (jwt.PyJWTError, ValueError):
-        raise Rejected("it is not a token that is known here") from None
+        raise Rejected("unknown or malformed token") from None
 
 
 def _claims(token: str, issuer: Issuer, keys: Sequence[Key], header: dict[str, Any]) -> dict[str, Any]:
-    """Of a token that was signed with one of the issuer's keys, for us."""
+    """Verify the signature, issuer and audience, and return the claims."""
     candidates: list[Any] = list(issuer.secrets)
     if not candidates:
         kid = header.get("kid")
         named = [each for each in keys if each.algorithm == header["alg"] and (kid is None or each.kid == kid)]
         if not named:
-            raise UnknownKey("it is signed with a key that its issuer does not have")
+            raise UnknownKey("token is signed with a key that is not in the issuer's JWKS")
         candidates = [each.key for each in named]
     for key in candidates:
         try:
@@ -134,33 +142,33 @@ def _claims(token: str, issuer: Issuer, keys: Sequence[Key], header: dict[str, A
         except jwt.InvalidSignatureError:
             continue
         except (jwt.InvalidAudienceError, jwt.MissingRequiredClaimError):
-            raise Rejected("the token is for somebody else (aud)") from None
+            raise Rejected("token audience (aud) is missing or does not match") from None
         except (jwt.PyJWTError, ValueError):
-            raise Rejected("the token has a claim that is not what it has to be") from None
-    raise Rejected("the token's signature is wrong")
+            raise Rejected("token has an invalid claim") from None
+    raise Rejected("token signature is invalid")
 
 
 def _until(claims: dict[str, Any], now_s: float) -> int:
-    """When it ends, in Unix seconds."""
+    """Validate ``exp`` and ``nbf``, and return the expiry time plus leeway in Unix seconds."""
     ends, begins = _time(claims.get("exp")), _time(claims.get("nbf", 0))
     if ends is None:
-        raise Rejected("the token says not when it ends (exp)")
+        raise Rejected("token has no valid expiration time (exp)")
     if begins is None or begins > now_s + LEEWAY_S:
-        raise Rejected("the token is not valid yet (nbf)")
+        raise Rejected("token is not valid yet (nbf)")
     if ends + LEEWAY_S <= now_s:
-        raise Rejected("the token has expired")
+        raise Rejected("token has expired")
     return int(ends) + LEEWAY_S
 
 
 def _time(value: object) -> float | None:
-    """A NumericDate; None: it is none."""
+    """Return the value if it is a valid NumericDate, otherwise None."""
     if not isinstance(value, int | float) or isinstance(value, bool):
         return None
     return value if 0 <= value <= MOST_S else None
 
 
 def _claimed(claims: dict[str, Any], issuer: Issuer) -> list[str]:
-    """The grants that stand in the token, where they count: a list, or a text with spaces."""
+    """Return the scopes in the issuer's configured claim, which is a list or a space-separated string."""
     found = claims.get(issuer.claim) if issuer.claim is not None else None
     if isinstance(found, str):
         found = found.split(" ")

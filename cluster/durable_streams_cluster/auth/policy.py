@@ -1,30 +1,30 @@
-"""Who is known, and what they may do: the file of the setting ``auth-file`` as checked values. Pure.
+"""The access policy: parsing and validation of the file named by the ``auth-file`` setting.
 
-::
+Example::
 
-    [signing]                       # of tokens that `durable-streams token mint` makes
-    keys = ["..."]                  # the first signs, each of them is believed
+    [signing]                       # Keys for `durable-streams token mint`.
+    keys = ["..."]                  # The first key signs; all of them verify.
 
-    [anonymous]                     # whoever shows nothing
+    [anonymous]                     # Requests without credentials.
     allow = ["read:public/"]
 
-    [[token]]                       # a fixed one, by its SHA-256
+    [[token]]                       # A static token, identified by its SHA-256 digest.
     name = "billing"
     sha256 = "..."
     allow = ["read+append:billing/"]
 
-    [[issuer]]                      # JWTs of somebody else
+    [[issuer]]                      # JWTs from an external issuer.
     issuer = "https://login.example.com/"
     audience = "streams"
     algorithms = ["RS256"]
     jwks = "https://login.example.com/.well-known/jwks.json"
     allow = ["all:users/{sub}/"]
 
-    [[certificate]]                 # with the setting tls.client-ca
+    [[certificate]]                 # A client certificate; requires tls.client-ca.
     name = "worker.example.com"
     allow = ["append:jobs/"]
 
-    [limits]                        # of each of them, where it has no table of its own
+    [limits]                        # Per-principal defaults, for entries without their own limits.
     requests-per-second = 1000
 """
 
@@ -47,18 +47,21 @@ Key = TypeVar("Key")
 Value = TypeVar("Value")
 
 Asymmetric = Literal["RS256", "ES256", "EdDSA"]
-"""Of other issuers, by their public keys. Theirs that sign with a secret are given as ``secret``, and never both: a
-public key must not pass for a secret (RFC 8725, section 2.1)."""
+"""Public-key algorithms that an external issuer may use.
+
+An issuer has either ``jwks`` or ``secret``, never both, so that a public key cannot be used as an HMAC secret (RFC
+8725, section 2.1).
+"""
 SYMMETRIC = "HS256"
 MIN_KEY_BYTES = 32
-"""Of a secret (RFC 7518, section 3.2)."""
+"""Minimum length of an HMAC secret (RFC 7518, section 3.2)."""
 OWN_ISSUER = "durable-streams"
-"""Of tokens that our own keys sign."""
+"""The ``iss`` claim of tokens that are signed with the keys in ``[signing]``."""
 SUBJECT = "{sub}"
 NO_SUBJECTS = frozenset((".", ".."))
-"""What a login may call somebody, and is another place."""
+"""Subjects that an identity provider may allow, but that would mean path traversal in a scope."""
 NO_FIRST = frozenset((RESERVED.strip("/"), "yjs"))
-"""The same, at the beginning of a path: whoever may do everything below ``__ds/`` is taken for a gateway."""
+"""Subjects that are forbidden as the first path segment. Full access to ``__ds/`` makes a principal a gateway."""
 MOST_KEYS = 16
 ANONYMOUS = "anonymous"
 
@@ -68,7 +71,7 @@ _Count = Annotated[int, Meta(gt=0)]
 
 
 class _Table(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename="kebab"):
-    """Of the file."""
+    """Base class of the file's TOML tables."""
 
 
 class _Limits(_Table, frozen=True, kw_only=True):
@@ -119,62 +122,66 @@ class _File(_Table, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """One entry: who it is, and what they may do."""
+    """The policy entry of a static token, a client certificate or the anonymous principal."""
 
     name: str
-    """Such as ``token billing``: no issuer's begins so."""
+    """The principal's name, such as ``token billing``. Its first word is never the name of an issuer."""
     grants: Grants
     bounds: Bounds
 
 
 @dataclass(frozen=True, slots=True)
 class Issuer:
-    """Somebody whose tokens are believed."""
+    """A trusted JWT issuer."""
 
     name: str
     audience: tuple[str, ...]
-    """One of them is in each token; empty: it is our own, and names none."""
+    """Every token must name one of these audiences. Empty for the built-in issuer, whose tokens have none."""
     algorithms: tuple[str, ...]
     secrets: tuple[bytes, ...]
-    """Each may have signed; empty: ``jwks`` has public keys."""
+    """Accepted HMAC secrets. Empty if the issuer uses the public keys in ``jwks``."""
     jwks: str
-    """A URL, or a file."""
+    """The URL or file path of the issuer's JWKS."""
     claim: str | None
-    """What of a token are grants, too. None: nothing that it says."""
+    """The claim that holds additional scopes, or None if tokens cannot claim scopes."""
     allow: tuple[str, ...]
-    """Grants of each token, with ``{sub}`` for whom it is of."""
+    """Scopes granted to every token. ``{sub}`` is replaced by the token's subject."""
     bounds: Bounds
 
     def grants(self, subject: str, claimed: Iterable[str]) -> Grants:
-        """Of a token. Raises ValueError: it claims what is no grant, or its subject is no part of a path."""
+        """Return a token's scopes: ``allow`` with the subject substituted, plus the claimed scopes.
+
+        Raises:
+            ValueError: A claimed scope is invalid, or the subject is not a safe path segment.
+        """
         of_subject = [text for text in self.allow if SUBJECT in text]
         is_none = not subject or "/" in subject or subject in NO_SUBJECTS
         if of_subject and (is_none or (subject in NO_FIRST and any(f":{SUBJECT}" in text for text in of_subject))):
-            raise ValueError("its subject can be no part of a path")
+            raise ValueError("subject (sub) is not a valid path segment")
         return Grants([*(text.replace(SUBJECT, quote(subject, safe="")) for text in self.allow), *claimed])
 
 
 @dataclass(frozen=True)
 class Policy:
-    """All of the file."""
+    """The validated contents of the auth file."""
 
     tokens: Mapping[bytes, Known]
-    """By SHA-256."""
+    """Static tokens, by SHA-256 digest."""
     issuers: Mapping[str, Issuer]
     certificates: Mapping[str, Known]
     anonymous: Known | None
     usual: Bounds
-    """Of whoever has none of their own."""
+    """The limits of entries that define none."""
 
     @property
     def signing_key(self) -> str | None:
-        """With which tokens are made here."""
+        """The key that signs newly minted tokens, if one is configured."""
         own = self.issuers.get(OWN_ISSUER)
         return own.secrets[0].decode() if own is not None else None
 
     @cached_property
     def _bounds(self) -> Mapping[str, Bounds]:
-        """By the first word of an owner's name, or all of it."""
+        """Limits by principal name or, for JWT principals, by issuer name (the first word of the principal name)."""
         fixed = {each.name: each.bounds for each in (*self.tokens.values(), *self.certificates.values())}
         issuers = {name: each.bounds for name, each in self.issuers.items()}
         anonymous = {ANONYMOUS: self.anonymous.bounds} if self.anonymous is not None else {}
@@ -182,22 +189,26 @@ class Policy:
 
     @cached_property
     def bounds_storage(self) -> bool:
-        """Whether it matters to anybody how much they keep."""
+        """Whether any entry has a storage quota."""
         return any(each.of_storage for each in (self.usual, *self._bounds.values()))
 
     def bounds_of(self, owner: str) -> Bounds:
-        """Of whom streams are (``Principal.owner``); of somebody who is not known any more, the usual ones."""
+        """Return the limits of a stream owner (``Principal.owner``), or the defaults if its entry was removed."""
         return self._bounds.get(owner) or self._bounds.get(owner.partition(" ")[0]) or self.usual
 
 
 def parse(text: str) -> Policy:
-    """Read the file. Raises ValueError: something in it is wrong, and which; never with a secret."""
+    """Parse and validate the auth file.
+
+    Raises:
+        ValueError: The file is invalid. The message names the problem and never contains a secret.
+    """
     try:
         file = msgspec.toml.decode(text, type=_File)
     except msgspec.DecodeError as error:
         raise ValueError(str(error)) from None
     except RecursionError:
-        raise ValueError("it is nested too deeply") from None
+        raise ValueError("TOML is nested too deeply") from None
     usual = _bounds(file.limits)
 
     def known(name: str, table: _Anonymous) -> Known:
@@ -222,25 +233,25 @@ def parse(text: str) -> Policy:
 def _unique(what: str, pairs: list[tuple[Key, Value]]) -> dict[Key, Value]:
     found = dict(pairs)
     if len(found) != len(pairs):
-        raise ValueError(f"there are two of the same name among [[{what}]]")
+        raise ValueError(f"duplicate [[{what}]] entries")
     return found
 
 
 def _issuer(table: _Issuer, usual: Bounds) -> Issuer:
     where = f"issuer {table.issuer!r}"
     if table.issuer in ("token", "certificate", ANONYMOUS) or len(table.issuer.split()) != 1:
-        raise ValueError(f"{where}: an issuer is named by a URL or a word, and by none that says how somebody is known")
+        raise ValueError(f"{where}: name must be a URL or a single word other than token, certificate and anonymous")
     if (table.jwks is None) is (table.secret is None):
-        raise ValueError(f"{where}: give jwks, a URL or file with its public keys; or the secret that it signs with")
+        raise ValueError(f"{where}: set exactly one of jwks (a URL or file with public keys) and secret")
     if table.jwks is not None and table.algorithms is None:
-        raise ValueError(f"{where}: say which algorithms it signs with: {', '.join(get_args(Asymmetric))}")
+        raise ValueError(f"{where}: jwks requires algorithms; choose from {', '.join(get_args(Asymmetric))}")
     if table.secret is not None and table.algorithms is not None:
-        raise ValueError(f"{where}: with a secret, the algorithm is {SYMMETRIC}: leave algorithms out")
+        raise ValueError(f"{where}: secret always uses {SYMMETRIC}; remove algorithms")
     if table.jwks is not None and is_url(table.jwks) and not _is_safe(table.jwks):
-        raise ValueError(f"{where}: jwks is an https:// URL, or a file: who can change the keys can sign anything")
+        raise ValueError(f"{where}: jwks must be an https:// URL or a file, or an attacker could substitute keys")
     _grants(where, [text.replace(SUBJECT, "x") for text in table.allow])
     if not table.allow and table.claim is None:
-        raise ValueError(f"{where}: its tokens may do nothing: give allow, or the claim that has their grants")
+        raise ValueError(f"{where}: tokens would have no scopes; set allow or claim")
     return Issuer(
         table.issuer,
         (table.audience,) if isinstance(table.audience, str) else table.audience,
@@ -254,7 +265,7 @@ def _issuer(table: _Issuer, usual: Bounds) -> Issuer:
 
 
 def is_url(jwks: str) -> bool:
-    """Whether this names no file."""
+    """Return whether a JWKS location is a URL rather than a file path."""
     return "://" in jwks
 
 
@@ -266,7 +277,9 @@ def _is_safe(url: str) -> bool:
 def _secret(where: str, text: str) -> bytes:
     secret = text.encode()
     if len(secret) < MIN_KEY_BYTES:
-        raise ValueError(f"{where}: a secret has {MIN_KEY_BYTES} characters or more: openssl rand -hex 32")
+        raise ValueError(
+            f"{where}: secret must be at least {MIN_KEY_BYTES} bytes long; generate one with: openssl rand -hex 32"
+        )
     return secret
 
 

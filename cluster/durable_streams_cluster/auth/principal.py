@@ -1,4 +1,4 @@
-"""Who asks, for as long as that is believed. The time is an argument."""
+"""The authenticated caller and its authorization checks. The current time is always an argument."""
 
 import math
 from collections.abc import Callable
@@ -12,28 +12,27 @@ NEVER = math.inf
 
 
 class Era:
-    """From one change of the policy to the next."""
+    """The period between two changes of the policy or of an issuer's keys."""
 
     __slots__ = ("over",)
 
     def __init__(self) -> None:
         self.over = False
-        """Whoever was identified in it has to be judged again."""
+        """Whether the principals authenticated in this epoch must authenticate again."""
 
 
 class Counted:
-    """What those of one entry of the policy have asked for since the start."""
+    """Usage totals of all principals of one policy entry since the process started."""
 
     __slots__ = ("appended", "requests")
 
     def __init__(self) -> None:
         self.requests = 0
         self.appended = 0
-        """Bytes."""
 
 
 class Principal:
-    """One who was identified. What was granted is looked at for each request, what was shown only once."""
+    """An authenticated caller. Its credentials are verified once, and its scopes are checked on every request."""
 
     __slots__ = ("_counted", "_era", "_name", "anonymous", "grants", "until_ms", "usage")
 
@@ -48,29 +47,42 @@ class Principal:
         name: str | None = None,
         anonymous: bool = False,
     ) -> None:
-        """``name``: None where nobody is asked. ``anonymous``: showed nothing: what it is told is for everybody."""
+        """Initialize the principal.
+
+        ``name`` is None if authentication is disabled. ``anonymous`` means that the caller presented no credentials, so
+        responses to it are public.
+        """
         self.grants = grants
         self._era = era
         self._counted = counted
         self.until_ms = until_ms
-        """Wall time, in Unix milliseconds."""
+        """Expiry time, in Unix milliseconds."""
         self.usage = usage
-        """What it uses, where that is bounded."""
+        """The principal's rate limiter, or None if it has no traffic limits."""
         self.anonymous = anonymous
         self._name = name
 
     def owner(self, named: str = "") -> str | None:
-        """Whose a stream is that it makes. A gateway says for whom it does, as ``named``; others are not asked."""
+        """Return the owner to record for a stream that this principal creates.
+
+        A gateway creates streams on behalf of the principal ``named``. The argument is ignored for all other callers.
+        """
         return (named or None) if self.grants.is_gateway else self._name
 
     def holds(self, now_ms: int) -> bool:
-        """Whether this is still to be believed."""
+        """Return whether the principal has neither expired nor been invalidated by a policy change."""
         return not self._era.over and self.until_ms > now_ms
 
     def spend(self, now_ms: Callable[[], int], *, requests: int = 0, appended: int = 0) -> None:
-        """Count what is asked for: so many requests, and bytes to append. Raises Overloaded: they come too early.
+        """Charge requests and append bytes against the rate limits, and count them for metrics.
 
-        ``now_ms``: of the steady clock.
+        Args:
+            now_ms: Returns the monotonic time in milliseconds.
+            requests: The number of requests.
+            appended: The number of bytes to append.
+
+        Raises:
+            Overloaded: A rate limit is exceeded.
         """
         if self.usage is not None:
             self.usage.spend(now_ms(), requests=requests, appended=appended)
@@ -78,39 +90,44 @@ class Principal:
         self._counted.appended += appended
 
     def left_ms(self, now_ms: int) -> float:
-        """For how long, unless the policy changes."""
+        """Return the milliseconds until the principal expires. A policy change can invalidate it sooner."""
         return self.until_ms - now_ms
 
     def check(self, operation: Operation, path: str) -> None:
-        """Raise Forbidden, or Unauthenticated: this may not be done to the stream at ``path``, be it there or not."""
+        """Authorize an operation on the stream at ``path``, whether or not the stream exists.
+
+        Raises:
+            Forbidden: The principal lacks the scope.
+            Unauthenticated: The principal lacks the scope and is anonymous.
+        """
         if not self.grants.allow(operation, path):
             self._refuse(f"{operation}:{place(path)}")
 
     def check_list(self, prefix: str) -> None:
-        """Raise the same: streams whose paths begin so may not be listed."""
+        """Authorize listing the streams whose paths start with ``prefix``. Raises like ``check``."""
         if not self.grants.allow_list(prefix):
             self._refuse(f"list:{place(prefix) or EVERYWHERE}")
 
     def check_admin(self) -> None:
-        """Raise the same: this is for operators."""
+        """Require the ``admin`` scope. Raises like ``check``."""
         if not self.grants.is_admin:
             self._refuse(ADMIN)
 
     def check_gateway(self) -> None:
-        """Raise the same: this is for those who ask for others."""
+        """Require the scope of a gateway, which acts on behalf of other principals. Raises like ``check``."""
         if not self.grants.is_gateway:
             self._refuse(f"{ALL}:{RESERVED}")
 
     def check_proxy(self) -> None:
-        """Raise the same: other servers may not be asked."""
+        """Require the ``proxy`` scope, which allows requests to upstream servers. Raises like ``check``."""
         if not self.grants.may_proxy:
             self._refuse(PROXY)
 
     def _refuse(self, needed: str) -> None:
         if self.anonymous:
-            raise Unauthenticated(f"this takes a token that allows {needed}; none was sent", shown=False)
-        raise Forbidden(f"this takes a token that allows {needed}; the one that was sent does not", needed)
+            raise Unauthenticated(f"authentication required: no token was sent; required scope: {needed}", shown=False)
+        raise Forbidden(f"permission denied: the token lacks the required scope: {needed}", needed)
 
 
 ANYONE = Principal(Grants([f"{ALL}:*", f"{ALL}:__ds/", ADMIN, PROXY]), Era(), Counted(), anonymous=True)
-"""Where nobody is asked who they are."""
+"""The principal of every request when authentication is disabled."""

@@ -1,7 +1,7 @@
-"""What one principal uses of a node, where that is bounded. The time is an argument.
+"""Per-principal rate limits on one node. The current time is always an argument.
 
-A rate may be exceeded for a moment: what is used is owed, and who owes waits. So an append that is larger than what may
-be written in a second is taken, and those after it are not, until it is made up for.
+Each rate limit is a token bucket that may go into debt. An append that exceeds one second's allowance is therefore
+accepted, and later appends are rejected until the debt is repaid.
 """
 
 from math import ceil
@@ -11,43 +11,50 @@ import msgspec
 from durable_streams_cluster.common.errors import Overloaded
 
 BURST_S = 1.0
-"""Whoever used nothing may use so much at once."""
+"""Capacity of a token bucket, in seconds of its rate."""
 
 
 class Bounds(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one principal: the first three on one node or gateway, the others in the cluster. None: not bounded."""
+    """The limits of one principal. None means unlimited.
+
+    The first three apply per node or gateway, and the storage quotas apply to the whole cluster.
+    """
 
     requests_per_second: float | None = None
     append_bytes_per_second: float | None = None
     live_reads: int | None = None
     streams: int | None = None
-    """That it made, and that are there."""
+    """Maximum number of existing streams that the principal owns."""
     stored_bytes: int | None = None
-    """In these together."""
+    """Maximum total size of those streams."""
 
     @property
     def of_storage(self) -> bool:
-        """Whether what is kept is bounded."""
+        """Whether a storage quota is set."""
         return self.streams is not None or self.stored_bytes is not None
 
     @property
     def of_traffic(self) -> bool:
-        """Whether what is asked for is."""
+        """Whether a rate limit or a live-read limit is set."""
         return (self.requests_per_second, self.append_bytes_per_second, self.live_reads) != (None, None, None)
 
 
 class Usage:
-    """Of one principal, whatever tokens it comes with."""
+    """Enforces the rate limits and the live-read limit of one principal, across all of its tokens."""
 
     def __init__(self, bounds: Bounds, now_ms: int) -> None:
         self.bounds = bounds
         self._requests = _Rate(bounds.requests_per_second, "requests", now_ms)
-        self._bytes = _Rate(bounds.append_bytes_per_second, "bytes of appends", now_ms)
+        self._bytes = _Rate(bounds.append_bytes_per_second, "append bytes", now_ms)
         self.live_reads = 0
-        """Open now."""
+        """The number of open live reads."""
 
     def spend(self, now_ms: int, *, requests: int = 0, appended: int = 0) -> None:
-        """So many requests, and bytes that are about to be appended. Raises Overloaded: they come too early."""
+        """Charge requests and bytes that are about to be appended.
+
+        Raises:
+            Overloaded: A rate limit is exceeded. Nothing is charged.
+        """
         if requests:
             self._requests.check(now_ms)
         if appended:
@@ -56,14 +63,18 @@ class Usage:
         self._bytes.use(appended)
 
     def begin_live_read(self) -> None:
-        """One more is open. Raises Overloaded: that would be too many."""
+        """Register a new live read.
+
+        Raises:
+            Overloaded: The principal has reached its limit of live reads.
+        """
         most = self.bounds.live_reads
         if most is not None and self.live_reads >= most:
-            raise Overloaded(f"{most} live reads at a time are what you may have", 5)
+            raise Overloaded(f"too many concurrent live reads: the limit is {most}", 5)
         self.live_reads += 1
 
     def end_live_read(self) -> None:
-        """One less is."""
+        """Unregister a live read that has ended."""
         self.live_reads -= 1
 
 
@@ -82,7 +93,7 @@ class _Rate:
         self._since_ms = now_ms
         if self._left <= 0:
             wait_s = ceil(-self._left / self._per_second) or 1
-            raise Overloaded(f"{self._per_second:g} {self._what} a second are what you may send", wait_s)
+            raise Overloaded(f"rate limit exceeded: {self._per_second:g} {self._what} per second", wait_s)
 
     def use(self, amount: int) -> None:
         if self._per_second is not None:

@@ -1,4 +1,4 @@
-"""The file of the setting ``auth-file``: read at the start, and again whenever it changes."""
+"""Loads the file named by the ``auth-file`` setting, and reloads it when it changes."""
 
 import asyncio
 import http.client
@@ -15,18 +15,22 @@ from durable_streams_cluster.common.errors import ConfigError
 MOST_BYTES = 16 * 1024 * 1024
 MOST_KEYS_BYTES = 1024 * 1024
 ASK_S = 5.0
-"""An issuer has so long to send its keys."""
-WAITS_S = 1.0
-"""So long is that waited for before the file is looked at again."""
+"""Timeout of a JWKS fetch."""
+JWKS_WAIT_S = 1.0
+"""Maximum time for which a reload waits for the JWKS refresh, which then continues in the background."""
 
 log = logging.getLogger(__name__)
 
 
 class AuthFile:
-    """Keeps a ``Guard`` up to date with a file."""
+    """Keeps an ``Guard`` in sync with the auth file."""
 
     def __init__(self, path: str, clock: Clock) -> None:
-        """Read it. Raises ConfigError: it cannot be, or is wrong."""
+        """Load the file.
+
+        Raises:
+            ConfigError: The file is unreadable or invalid.
+        """
         self._path, self._clock = Path(path), clock
         try:
             self._text = _read(self._path, MOST_BYTES)
@@ -36,26 +40,26 @@ class AuthFile:
         self._keys = Keys(self._load, clock)
         self.guard = Guard(self.policy, self._keys, clock)
         self._reading: asyncio.Future[None] | None = None
-        """Keys of issuers."""
+        """The latest JWKS refresh."""
         self.problem = ""
-        """Why what is in the file now does not count; empty: it does."""
+        """The error of the latest reload, or empty if the file's current contents are in effect."""
 
     async def look(self) -> None:
-        """Adopt what changed. What is wrong changes nothing, and is said."""
+        """Apply changes to the file and to the issuers' keys. An invalid file is logged and ignored."""
         try:
             text = await asyncio.to_thread(_read, self._path, MOST_BYTES)
             if text != self._text:
                 policy = _parse(text)
                 self._text, self.policy = text, policy
                 self.guard.adopt(policy)
-                log.info("%s has changed, and counts from now on", self._path)
+                log.info("reloaded auth file", extra={"fields": {"path": str(self._path)}})
             self._say("")
         except (OSError, ValueError) as error:
             self._say(_words(error))
         if self._reading is None or self._reading.done():
             self._reading = asyncio.ensure_future(self._look_at_keys())
-        # An issuer that takes its time must not keep what the file says from counting.
-        await asyncio.wait({self._reading}, timeout=WAITS_S)
+        # A slow issuer must not delay the next reload of the file.
+        await asyncio.wait({self._reading}, timeout=JWKS_WAIT_S)
         if self._reading.done():
             self._reading.result()
 
@@ -66,20 +70,26 @@ class AuthFile:
 
     def _say(self, problem: str) -> None:
         if problem and problem != self.problem:
-            log.error("%s: %s; what it said before goes on to count", self._path, problem)
+            log.error(
+                "failed to reload auth file; keeping the previous policy",
+                extra={"fields": {"path": str(self._path), "error": problem}},
+            )
         self.problem = problem
 
     async def _load(self, where: str) -> bytes:
-        """Keys of an issuer: see ``jwks.Read``."""
+        """Load a JWKS from a URL, or from a path relative to the auth file."""
         if is_url(where):
             return await asyncio.to_thread(_ask, where, self._clock)
         return await asyncio.to_thread(_read, self._path.parent / where, MOST_KEYS_BYTES)
 
 
 def _parse(text: bytes) -> Policy:
-    """Raises ValueError. Empty is what a file is for a moment while an editor writes it: nobody would be let in."""
+    """Parse the file's contents, or raise ValueError.
+
+    An empty file is an error: editors truncate a file before they write it, which would briefly deny all access.
+    """
     if not text.strip():
-        raise ValueError("it is empty; for nobody to be let in, write [anonymous] and allow = []")
+        raise ValueError("file is empty; to deny all access, write [anonymous] with allow = []")
     return parse(text.decode())
 
 
@@ -98,11 +108,11 @@ def _ask(url: str, clock: Clock) -> bytes:
             found, until_ms = b"", clock.steady_ms() + ASK_S * 1000
             while len(found) < MOST_KEYS_BYTES and (piece := response.read1(MOST_KEYS_BYTES - len(found))):
                 found += piece
-                if clock.steady_ms() > until_ms:  # The other bound is of each piece.
+                if clock.steady_ms() > until_ms:  # The socket timeout applies only to each read.
                     raise TimeoutError(f"{url} did not send its keys within {ASK_S:g} s")
             return found
     except http.client.HTTPException as error:
-        raise OSError(f"{url} does not speak HTTP to its end: {type(error).__name__}") from error
+        raise OSError(f"invalid or incomplete HTTP response from {url}: {type(error).__name__}") from error
 
 
 def _words(error: Exception) -> str:

@@ -1,15 +1,15 @@
-"""What somebody may do, as text. Pure.
+"""Parsing and matching of scopes, the permissions of a principal.
 
-A grant is ``OPERATION+OPERATION:WHERE``, ``admin`` or ``proxy``. Paths are percent-encoded as in a URL, so that
-it has no spaces, and several stand in the ``scope`` of a token (RFC 6749, section 3.3, divides them by spaces).
+A scope is ``OPERATION+OPERATION:PATH``, ``admin`` or ``proxy``. Paths are percent-encoded as in a URL, so a scope has
+no spaces and a token's ``scope`` claim can hold a space-separated list of them (RFC 6749, section 3.3).
 
 ========================  ============================================================
-``read:chats/42``         that one stream
-``read+append:chats/``    every stream below, ``chats/42`` and ``chats/42/draft``
-``all:*``                 every stream, but what gateways keep for themselves
-``all:__ds/``             that
-``admin``                 the cluster itself: who belongs, leads, is removed
-``proxy``                 have other servers asked, and their answers kept
+``read:chats/42``         Exactly this stream.
+``read+append:chats/``    Every stream under the prefix, such as ``chats/42/draft``.
+``all:*``                 Every stream except the internal streams of gateways.
+``all:__ds/``             The internal streams of gateways.
+``admin``                 Cluster administration: membership and leadership.
+``proxy``                 Requests to upstream servers, with stored responses.
 ========================  ============================================================
 """
 
@@ -26,59 +26,64 @@ ALL, EVERYWHERE, ADMIN, PROXY = "all", "*", "admin", "proxy"
 
 
 class Grants:
-    """All that one may do. What is not granted is refused."""
+    """The set of scopes of one principal. Anything that no scope allows is denied."""
 
     __slots__ = ("_below", "_everywhere", "_exactly", "is_admin", "is_gateway", "may_proxy", "texts")
 
     def __init__(self, texts: Iterable[str]) -> None:
-        """Raises ValueError: one of them is no grant."""
+        """Parse the scopes, or raise ValueError if one is invalid."""
         self.texts = tuple(texts)
         self.is_admin = ADMIN in self.texts
-        """May change who belongs to the cluster."""
+        """Whether the principal may administer the cluster."""
         self.may_proxy = PROXY in self.texts
-        """May have other servers asked."""
+        """Whether the principal may send requests through the proxy."""
         self.is_gateway = f"{ALL}:{RESERVED}" in self.texts
-        """Asks for others, and bounds them itself."""
-        found = [_parse(text) for text in self.texts if text not in (ADMIN, PROXY)]
-        places = {
-            operation: [where for operations, where in found if operation in operations] for operation in OPERATIONS
+        """Whether the principal is a gateway, which acts on behalf of others and enforces their limits itself."""
+        parsed = [_parse(text) for text in self.texts if text not in (ADMIN, PROXY)]
+        granted = {
+            operation: [path for operations, path in parsed if operation in operations] for operation in OPERATIONS
         }
-        self._everywhere = frozenset(operation for operation, where in places.items() if "" in where)
+        self._everywhere = frozenset(operation for operation, paths in granted.items() if "" in paths)
         self._below = {
-            operation: tuple(each for each in where if each.endswith("/")) for operation, where in places.items()
+            operation: tuple(path for path in paths if path.endswith("/")) for operation, paths in granted.items()
         }
-        self._exactly = {operation: frozenset(where) for operation, where in places.items()}
+        self._exactly = {operation: frozenset(paths) for operation, paths in granted.items()}
 
     def __repr__(self) -> str:
-        return f"Grants({' '.join(self.texts)})"
+        return f"Scopes({' '.join(self.texts)})"
 
     def allow(self, operation: Operation, path: str) -> bool:
-        """Whether this may be done to the stream at ``path``."""
+        """Return whether the operation is allowed on the stream at ``path``."""
         if operation in self._everywhere and not path.startswith(RESERVED):
             return True
         return path in self._exactly[operation] or path.startswith(self._below[operation])
 
     def allow_list(self, prefix: str) -> bool:
-        """Whether all streams whose path begins with ``prefix`` may be listed."""
+        """Return whether all streams whose paths start with ``prefix`` may be listed."""
         if "list" in self._everywhere and not prefix.startswith(RESERVED):
             return True
         return prefix.startswith(self._below["list"])
 
 
 def _parse(text: str) -> tuple[tuple[str, ...], str]:
-    """The operations, and where; empty: everywhere, for ``%2A`` is a path. Raises ValueError."""
+    """Return the operations and the decoded path of a scope, or raise ValueError.
+
+    The wildcard is returned as an empty path, because ``%2A`` decodes to the ordinary path ``*``.
+    """
     names, colon, where = text.partition(":")
     if not colon:
-        raise ValueError(f"{text!r} is no grant: write OPERATION:WHERE, such as read:chats/, or admin, or proxy")
+        raise ValueError(f"invalid scope {text!r}: expected OPERATION:PATH (such as read:chats/), admin or proxy")
     operations = tuple(OPERATIONS if names == ALL else names.split("+"))
     for name in operations:
         if name not in OPERATIONS:
-            raise ValueError(f"{text!r}: {name!r} is no operation; there are {', '.join(OPERATIONS)} and {ALL}")
+            raise ValueError(
+                f"invalid scope {text!r}: unknown operation {name!r}; expected {', '.join(OPERATIONS)} or {ALL}"
+            )
     return operations, "" if where == EVERYWHERE else _place(text, where)
 
 
 def only_grants(texts: Iterable[str]) -> list[str]:
-    """Those that are some: a token's scope also has words of others, such as ``openid``."""
+    """Return only the valid scopes. A token may also carry scopes of other services, such as ``openid``."""
     return [text for text in texts if _is_grant(text)]
 
 
@@ -90,21 +95,21 @@ def _is_grant(text: str) -> bool:
 
 
 def place(path: str) -> str:
-    """A path or its beginning, as it stands in a grant."""
+    """Percent-encode a path or path prefix for use in a scope."""
     return quote(path)
 
 
 def _place(text: str, where: str) -> str:
     if not where:
-        raise ValueError(f"{text!r} does not say where: write {EVERYWHERE} for every stream")
+        raise ValueError(f"invalid scope {text!r}: missing path; use {EVERYWHERE} for all streams")
     if EVERYWHERE in where:
-        raise ValueError(f"{text!r}: for all that is below, write the path and a slash, such as chats/")
+        raise ValueError(f"invalid scope {text!r}: to match a prefix, end the path with a slash, such as chats/")
     if " " in where:
-        raise ValueError(f"{text!r}: write a space as %20, as in a URL")
+        raise ValueError(f"invalid scope {text!r}: encode spaces as %20")
     try:
         path = unquote(where, errors="strict")
     except UnicodeDecodeError:
-        raise ValueError(f"{text!r} is not UTF-8 once decoded: no path is") from None
+        raise ValueError(f"invalid scope {text!r}: the decoded path is not UTF-8") from None
     if has_control(path) or any(part in ("", ".", "..") for part in path.removesuffix("/").split("/")):
-        raise ValueError(f"{text!r}: {path!r} is the path of no stream")
+        raise ValueError(f"invalid scope {text!r}: {path!r} is not a valid stream path")
     return path

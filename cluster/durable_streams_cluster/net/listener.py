@@ -24,7 +24,7 @@ BACKLOG = 2048
 """Connections that the kernel queues until they are accepted."""
 RETRY_S = 0.5
 """Delay after a failed accept. Meanwhile, connections wait in the backlog."""
-HANDSHAKE_S = 5.0
+HANDSHAKE_TIMEOUT_S = 5.0
 """Timeout of a TLS handshake."""
 MAX_HANDSHAKES = 1000
 """Concurrent TLS handshakes. Each takes about 50 KB, mostly in OpenSSL; an established connection takes half of
@@ -145,7 +145,7 @@ class Acceptor:
                 return False
             if self._failing:
                 self._failing = False
-                _log.info("%s: accepting connections again", self._name)
+                _log.info("resumed accepting connections", extra={"fields": {"listener": self._name}})
             if self._secured is not None and len(self._connecting) >= self._room():
                 connection.close()
                 continue
@@ -173,7 +173,7 @@ class Acceptor:
         trim_heap()
 
     def _abort_oldest_handshake(self) -> None:
-        """Make room for a new handshake. A real client finishes before ``MAX_HANDSHAKES`` others arrive."""
+        """Free a slot for a new handshake. A real client finishes before ``MAX_HANDSHAKES`` others arrive."""
         connection = self._handshakes.pop(next(iter(self._handshakes)))
         with contextlib.suppress(OSError):  # Already disconnected.
             connection.shutdown(socket.SHUT_RDWR)
@@ -185,17 +185,20 @@ class Acceptor:
                 await self._loop.connect_accepted_socket(self._protocol, connection)
             else:
                 await self._loop.connect_accepted_socket(
-                    self._protocol, connection, ssl=secured.incoming, ssl_handshake_timeout=HANDSHAKE_S
+                    self._protocol, connection, ssl=secured.incoming, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
                 )
         except OSError as error:  # Disconnected, not TLS, or an untrusted certificate.
-            _log.debug("%s: a connection ended as it began: %s", self._name, error)
+            _log.debug("connection setup failed", extra={"fields": {"listener": self._name, "error": str(error)}})
             connection.close()
 
     def _pause(self, error: OSError) -> None:
         """Stop accepting for ``retry_s``, because an immediate retry would fail again."""
         if not self._failing:  # Log once per outage.
             self._failing = True
-            _log.warning("%s: cannot accept connections: %s; they wait until that is over", self._name, error.strerror)
+            _log.warning(
+                "failed to accept connections; retrying while they wait in the backlog",
+                extra={"fields": {"listener": self._name, "error": error.strerror}},
+            )
         self._loop.remove_reader(self._listener)
         self._retry = self._loop.call_later(self._retry_s, self._resume)
 
@@ -249,7 +252,7 @@ def _listen(family: int, address: tuple[Any, ...], prepare: Callable[[socket.soc
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         prepare(listener)
         if family == socket.AF_INET6:
-            # The wildcard takes IPv4 as well, as people expect of [::]; other addresses are IPv6 only.
+            # The wildcard address also accepts IPv4, as users expect of [::]. Other addresses are IPv6 only.
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, address[0] != "::")
         listener.bind(address)
         listener.setblocking(False)

@@ -1,7 +1,7 @@
-"""Certificates for a cluster that has none: an authority of its own, and what it vouches for. Time is an argument.
+"""A private certificate authority (CA) for clusters that have none. The current time is always an argument.
 
-They name their keys, and the authority what its key is for (RFC 5280 4.2.1.1 to 4.2.1.3): from 3.13 on Python believes
-no others.
+All certificates carry key identifiers, and the CA certificate also declares its key usage (RFC 5280 4.2.1.1 to
+4.2.1.3). Python 3.13 and later reject certificates without these extensions.
 """
 
 import ipaddress
@@ -16,18 +16,18 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 EARLIER = timedelta(hours=1)
-"""Clocks differ: what is new holds since a while ago."""
+"""New certificates are backdated by this much, to tolerate clock skew."""
 
 
 class Papers(NamedTuple):
-    """A certificate and its key, as PEM."""
+    """A PEM-encoded certificate and its private key."""
 
     certificate: bytes
     key: bytes
 
 
 def authority(name: str, now: datetime, lasts: timedelta) -> Papers:
-    """One that vouches for others, and for itself."""
+    """Create a self-signed CA certificate and its key."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _name(name)
     made = _builder(subject, subject, key, now, lasts)
@@ -47,7 +47,7 @@ def authority(name: str, now: datetime, lasts: timedelta) -> Papers:
 
 
 def vouched(by: Papers, name: str, hosts: Sequence[str], now: datetime, lasts: timedelta) -> Papers:
-    """A certificate for these names and addresses, of a server and of a client alike."""
+    """Issue a certificate for these host names and IP addresses, valid for server and client authentication."""
     issuer = x509.load_pem_x509_certificate(by.certificate)
     key = ec.generate_private_key(ec.SECP256R1())
     made = _builder(_name(name), issuer.subject, key, now, lasts)
@@ -60,21 +60,21 @@ def vouched(by: Papers, name: str, hosts: Sequence[str], now: datetime, lasts: t
 
 
 def hosts_of(certificate: bytes) -> list[str]:
-    """Names and addresses that a certificate is for. Raises ValueError: it is none."""
+    """Return the certificate's subject alternative names, or raise ValueError if the PEM is invalid."""
     parts = [each.value for each in x509.load_pem_x509_certificate(certificate).extensions]
     return [str(name.value) for part in parts if isinstance(part, x509.SubjectAlternativeName) for name in part]
 
 
 def ends_s(certificate: bytes) -> float:
-    """When it ends, in Unix seconds; of several the first one is it. Raises ValueError: it is none."""
+    """Return the expiry time of the first certificate in Unix seconds, or raise ValueError if the PEM is invalid."""
     return x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp()
 
 
 def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
-    """The key of ``authority``. Raises ValueError: it is another."""
+    """Load a CA key that ``authority`` created, or raise ValueError for any other kind of key."""
     key = load_pem_private_key(pem, None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise ValueError("the key is not one that was made here")  # noqa: TRY004  # of what somebody gave
+        raise ValueError("CA key is not an elliptic-curve key")  # noqa: TRY004  # Invalid user input.
     return key
 
 

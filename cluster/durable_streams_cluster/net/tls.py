@@ -1,7 +1,7 @@
-"""What a listener shows of itself, and whom it believes: PEM files, read again when they change.
+"""TLS contexts built from PEM files and reloaded when the files change.
 
-A connection gets what is there when it begins, and keeps it. So certificates are replaced without a restart, and
-without a request that fails.
+A connection keeps the context with which it started, so certificates can be rotated without a restart and without
+failed requests.
 """
 
 import asyncio
@@ -19,20 +19,24 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Pems:
-    """What the files hold."""
+    """The contents of the PEM files."""
 
     certificate: bytes
-    """With those that vouch for it, if others do not know them."""
+    """The certificate, followed by any intermediate certificates."""
     key: bytes
     ca: bytes | None
-    """Who vouches for the other end; None: nobody has to."""
+    """The CA bundle that verifies the remote side, or None if client certificates are not required."""
 
 
 class Certificates:
-    """Of one kind of listener."""
+    """The current TLS contexts of one kind of listener."""
 
     def __init__(self, files: TlsFiles) -> None:
-        """Read them. Raises ConfigError: one cannot be read, or they do not belong together."""
+        """Load the files.
+
+        Raises:
+            ConfigError: A file is unreadable or invalid, or the certificate does not match the key.
+        """
         self._files = files
         try:
             self.pems = _read(files)
@@ -40,34 +44,40 @@ class Certificates:
         except (OSError, ValueError) as error:
             raise ConfigError(f"{files.certificate}: {_words(error)}") from None
         self.problem = ""
-        """Why what is in the files now does not count; empty: it does."""
+        """The error of the latest reload, or empty if the files' current contents are in use."""
 
     @property
     def ends_s(self) -> float:
-        """When what is shown now ends, in Unix seconds."""
+        """The expiry time of the current certificate, in Unix seconds."""
         return ends_s(self.pems.certificate)
 
     @property
     def outgoing(self) -> ssl.SSLContext:
-        """To a peer. Who listens is found out by its name in the cluster, at any address (``transport.handshake``)."""
-        assert self._outgoing is not None, "nobody vouches for the other end"
+        """The context for connections to peers.
+
+        It does not check host names: ``transport.handshake`` identifies a peer by its node name, at any address.
+        """
+        assert self._outgoing is not None, "a client context requires a CA bundle"
         return self._outgoing
 
     async def look(self) -> None:
-        """Use what changed, for new connections. What is wrong changes nothing, and is said."""
+        """Reload changed files for new connections. Invalid files are logged and ignored."""
         try:
             pems = await asyncio.to_thread(_read, self._files)
             if pems != self.pems:
                 self.incoming, self._outgoing = _contexts(self._files, pems)
                 self.pems = pems
-                log.info("%s has changed, and is shown from now on", self._files.certificate)
+                log.info("reloaded TLS certificate", extra={"fields": {"path": self._files.certificate}})
             self._say("")
         except (OSError, ValueError) as error:
             self._say(_words(error))
 
     def _say(self, problem: str) -> None:
         if problem and problem != self.problem:
-            log.error("%s: %s; what was there before goes on to be shown", self._files.certificate, problem)
+            log.error(
+                "failed to reload TLS certificate; keeping the previous one",
+                extra={"fields": {"path": self._files.certificate, "error": problem}},
+            )
         self.problem = problem
 
 
@@ -77,7 +87,7 @@ def _read(files: TlsFiles) -> Pems:
 
 
 def _contexts(files: TlsFiles, pems: Pems) -> tuple[ssl.SSLContext, ssl.SSLContext | None]:
-    """Of those who connect to this process, and for connecting to others of its kind."""
+    """Build the server context and, if there is a CA bundle, the client context for peer connections."""
     incoming = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     incoming.set_alpn_protocols(["http/1.1"])
     _fill(incoming, files, pems)
@@ -90,7 +100,11 @@ def _contexts(files: TlsFiles, pems: Pems) -> tuple[ssl.SSLContext, ssl.SSLConte
 
 
 def _fill(context: ssl.SSLContext, files: TlsFiles, pems: Pems) -> None:
-    """Python loads a certificate from a file only. One that is replaced meanwhile fits its key, or is refused here."""
+    """Load the certificate, key and CA bundle into a context.
+
+    Python loads certificates only from files, so they are read again here. If they were replaced since ``pems`` was
+    read, the new certificate either matches its key or is rejected.
+    """
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.load_cert_chain(files.certificate, files.key, password=lambda: "")
     if pems.ca is not None:
@@ -100,5 +114,5 @@ def _fill(context: ssl.SSLContext, files: TlsFiles, pems: Pems) -> None:
 
 def _words(error: Exception) -> str:
     if isinstance(error, ssl.SSLError):
-        return f"it does not fit its key, or is no certificate ({error.reason or error})"
+        return f"invalid certificate, or it does not match the private key ({error.reason or error})"
     return f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.strerror else str(error)

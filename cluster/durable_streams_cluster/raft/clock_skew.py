@@ -1,4 +1,7 @@
-"""Wall clocks of members, as answers to heartbeats tell: a leader that is alone with its time ends nothing by date."""
+"""Clock skew detection, based on the wall times that members report in heartbeat replies.
+
+A leader whose clock disagrees with the other voters does not expire anything by its wall time.
+"""
 
 from collections.abc import Collection
 
@@ -9,28 +12,29 @@ APART_MS = 5_000
 
 
 class Clocks:
-    """As one member sees them."""
+    """One member's estimate of the other members' wall clocks."""
 
     def __init__(self, node: NodeId) -> None:
         self._node = node
         self.own_ms = 0
-        """This one's wall clock (Unix ms), as of the last turn; 0: nobody said."""
+        """This node's wall time at the latest step, in Unix milliseconds; 0 before the first update."""
         self._steady_ms = 0
         self._began_ms: dict[NodeId, int | None] = {}
-        """What the clocks of others showed when this node's steady one was at 0; None: they do not say."""
+        """Each peer's wall time minus this node's monotonic time; None if the peer reported no time."""
 
     def show(self, steady_ms: int, wall_ms: int) -> None:
-        """What this node's clocks show, at the start of a turn."""
+        """Record this node's clock readings at the start of a step."""
         self._steady_ms, self.own_ms = steady_ms, wall_ms
 
     def heard(self, node: NodeId, wall_ms: int) -> None:
-        """Another member's clock shows this; 0: it has not read its clock yet, and is taken to agree."""
+        """Record a peer's wall time. 0 means that the peer has not read its clock yet, and counts as agreement."""
         self._began_ms[node] = wall_ms - self._steady_ms if wall_ms else None
 
     def is_doubted(self, voters: Collection[NodeId], steady_ms: int, wall_ms: int) -> bool:
-        """Whether somebody has another time than ``wall_ms``, which this node is about to go by, and no majority has.
+        """Return whether some voter disagrees with ``wall_ms`` and no majority agrees with it.
 
-        Not than what it had when others were last heard: a clock that is set may be ahead since.
+        ``wall_ms`` is the reading that the caller is about to use. The reading at the time of the last reply would not
+        do, because the local clock may have jumped forward since then.
         """
         ahead = {
             node: 0 if began_ms is None else began_ms + steady_ms - wall_ms

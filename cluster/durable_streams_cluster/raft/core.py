@@ -1,7 +1,7 @@
-"""The Raft core: a machine without clock, disk or network (thesis chapter 3; etcd's raft is its nearest relative).
+"""The Raft core: a state machine without clock, disk or network (thesis chapter 3), modeled on etcd-io/raft.
 
-What each role does is in ``follower``, ``election`` and ``leader``; here is what all share: terms, hand-overs, and
-what is durable.
+Role-specific behavior is in ``follower``, ``election`` and ``leader``. This module handles what all roles share: terms,
+``Ready`` batches and the tracking of durable state.
 """
 
 from collections import deque
@@ -52,10 +52,13 @@ class _HandedOver(msgspec.Struct, frozen=True):
 
 
 class RaftCore:
-    """One group's consensus on this node.
+    """The local member of one Raft group, comparable to etcd's ``RawNode``.
 
-    The loop: ``tick``, ``step``, ``propose`` or ``read_index``; then ``ready()`` and what it asks for (see ``Ready``);
-    ``persisted`` when its batch is durable; ``applied`` when its committed entries are.
+    The caller runs this loop:
+
+    1. Feed input with ``tick``, ``step``, ``propose`` or ``read_index``.
+    2. Call ``ready`` and process the result as described in ``Ready``.
+    3. Call ``persisted`` when the write batch is durable, and ``applied`` when the committed entries are applied.
     """
 
     def __init__(
@@ -69,24 +72,24 @@ class RaftCore:
         random: Callable[[int], int],
         settings: Settings | None = None,
     ) -> None:
-        """A node's core, as it starts.
+        """Initialize the core from persistent state.
 
         Args:
-            own: Who this replica is.
-            membership: As of what is applied.
-            hard_state: As of the disk.
-            reader: The log on the disk.
-            applied: What the caller's state holds.
-            random: Gives a number from 0 to below its argument.
-            settings: Times and sizes.
+            own: The identity of this replica.
+            membership: The membership at the applied index.
+            hard_state: The stored term and vote.
+            reader: The stored log.
+            applied: The last entry applied to the caller's state machine.
+            random: Returns a random integer in ``[0, n)`` for the argument ``n``.
+            settings: Timeouts and size limits.
         """
         settings = settings or Settings()
         self.log = RaftLog(reader, applied, settings.cache_bytes)
         self._state = RaftState(own, membership, hard_state, self.log, settings, random)
         self.level = FEATURE_LEVEL
-        """With which a leader writes entries."""
+        """The feature level that this node records in the entries it proposes."""
         self.lives = Lives()
-        """What other members showed: whoever connects them asks it (``Lives.objection``)."""
+        """Detects peers with stale data directories. The transport calls ``Lives.objection`` on each connection."""
         self._handed = hard_state
         self._durable_hard_state = hard_state
         self._number = 0
@@ -98,12 +101,12 @@ class RaftCore:
 
     @property
     def role(self) -> Role:
-        """What this node is in its group."""
+        """This node's current role."""
         return self._state.role
 
     @property
     def node(self) -> NodeId:
-        """Who this is."""
+        """This node's ID."""
         return self._state.node
 
     @property
@@ -113,50 +116,50 @@ class RaftCore:
 
     @property
     def leader(self) -> NodeId | None:
-        """Who leads in this term, as far as is known here."""
+        """The leader of the current term, or None if it is unknown."""
         return self._state.leader
 
     @property
     def may_propose(self) -> bool:
-        """Whether this node leads and is not handing over."""
+        """Whether this node is the leader and no leadership transfer is in progress."""
         return self._state.role is Role.LEADER and self._state.transferee is None
 
     @property
     def room(self) -> Room:
-        """On this node's disk, as ``know_room`` said."""
+        """This node's disk pressure, as last set by ``know_room``."""
         return self._state.room
 
     @property
     def lacks_room(self) -> bool:
-        """Whether too few voters have room on their disks (``leader.lacks_room``); False of a node that follows."""
+        """Whether too few voters have free disk space to form a quorum. Always False unless this node is the leader."""
         return leader.lacks_room(self._state)
 
     @property
     def clocks(self) -> Clocks:
-        """Wall clocks; the caller says what this node's show."""
+        """The clock skew detector. The caller feeds it this node's clock readings."""
         return self._state.clocks
 
     @property
     def has_uncommitted(self) -> bool:
-        """Whether entries of the log are not known to be committed."""
+        """Whether the log has entries that are not known to be committed."""
         return self.log.committed < self.log.last
 
     @property
     def cluster_ms(self) -> int:
-        """The newest cluster time that was heard of."""
+        """The highest known cluster time, in milliseconds."""
         return self._state.cluster_ms
 
     @property
     def leader_has(self) -> Index:
-        """So far the leader's log had come, as was heard last; 0: that is not known."""
+        """The leader's last durable index according to its latest heartbeat, or 0 if unknown."""
         return self._state.leader_has
 
     def is_up_to_date_at(self, applied: Index) -> bool:
-        """Whether a leader whose state holds everything up to ``applied`` knows all that was ever committed."""
+        """Return whether this node is the leader and ``applied`` includes all entries committed in earlier terms."""
         return self._state.role is Role.LEADER and applied >= self._state.first_of_term
 
     def status(self) -> Status:
-        """As it is now."""
+        """Return a snapshot of the current state."""
         state = self._state
         return Status(
             state.role,
@@ -182,19 +185,19 @@ class RaftCore:
 
     @property
     def membership(self) -> Membership:
-        """Who belongs to the group, as the newest entry in the log says."""
+        """The effective membership: the latest one in the log, committed or not."""
         return self._state.membership
 
     @property
     def applied_membership(self) -> Membership:
-        """Who belonged to the group as of the last entry that is applied: that is not taken back."""
+        """The membership at the applied index. Unlike the effective membership, it cannot be rolled back."""
         return self._state.memberships.applied
 
     @property
     def wanted(self) -> Index | None:
-        """The oldest of the newest entries that followers have: of those that are heard from, and catch up by the log.
+        """The lowest match index of the active followers that do not need a snapshot, or None if there are none.
 
-        None: nobody wants any.
+        These followers still need the entries after this index.
         """
         return min(
             (
@@ -208,27 +211,30 @@ class RaftCore:
     # -------------------------------------------------------------------------------------------------------- events
 
     def tick(self) -> None:
-        """Time passed."""
+        """Advance the logical clock by one tick."""
         self._ticks += 1
         state = self._state
         if state.role is Role.LEADER:
             if not state.alone and self._is_disk_stalled():
-                leader.resign(state, "the disk does not finish what was written")
+                leader.resign(state, "disk write stalled")
                 return
             leader.tick(state)
             return
         state.elapsed += 1
         if not state.may_stand:
             if state.leader is not None and state.elapsed >= state.timeout:
-                state.become_follower(state.term, None, "")  # Nobody says so to a member that elects nobody.
+                # A non-voter never campaigns, so only this clears its leader.
+                state.become_follower(state.term, None, "")
             return
-        # Not while a vote is on its way to the disk: it decides nothing yet, and the next one would not be faster.
+        # Do not campaign while the hard state is still being written. The pending vote does not count yet, and the next
+        # one would not reach the disk any sooner.
         if (state.alone or state.elapsed >= state.timeout) and state.hard_state == self._durable_hard_state:
             election.ask_around(state)
 
     def step(self, sender: NodeId, message: Message) -> None:
-        """A message came from ``sender``."""
-        # From whomever: a member may not know yet, or not any more, that the sender is one (thesis 4.1).
+        """Process a message from ``sender``."""
+        # Accept messages from any sender: it may be missing from this node's membership, because it was added recently
+        # or has been removed (thesis 4.1).
         state = self._state
         leads = state.role is Role.LEADER and message.term == state.term
         own_entry = leads and isinstance(message, AppendReply) and message.match >= state.first_of_term
@@ -256,10 +262,10 @@ class RaftCore:
             case TimeoutNow():
                 follower.on_timeout_now(state, sender)
             case _:
-                pass  # An answer to what this node was.
+                pass  # A reply addressed to a role that this node no longer has.
 
     def _answer_the_past(self, sender: NodeId, message: Message) -> None:
-        """Tell the sender of an older term that it is over; what answers an older term counts for nothing."""
+        """Handle a message from an older term: reject requests with the current term, and ignore replies."""
         state = self._state
         match message:
             case AppendEntries() | Heartbeat() | InstallSnapshot():
@@ -267,38 +273,39 @@ class RaftCore:
             case RequestVote():
                 state.send_durable(sender, VoteReply(state.term, message.term, granted=False, pre=message.pre))
             case VoteReply(pre=True):
-                # From a member that is behind. Which question it answers is told by the term that was asked about.
+                # The sender's term may lag. The reply is matched to the pre-vote by its request term instead.
                 election.on_vote_reply(state, sender, message)
             case _:
                 pass
 
     def _come_to(self, sender: NodeId, message: Message) -> bool:
-        """Take a later term from a message; False when the message is to be ignored with its term."""
+        """Handle the higher term of a message. Return False if both the message and its term must be ignored."""
         state = self._state
         match message:
             case RequestVote(pre=True):
-                return True  # Nobody's term changes: it only asks.
+                return True  # A pre-vote never changes the term.
             case RequestVote(transfer=False) if state.hears_leader:
-                # Thesis 4.2.3: who was cut off, or was removed, cannot depose a leader that the others hear.
+                # Thesis 4.2.3: a partitioned or removed node must not depose a leader that the others can still reach.
                 return False
             case AppendEntries() | Heartbeat() | InstallSnapshot():
-                state.become_follower(message.term, sender, f"{sender} leads in term {message.term}")
+                state.become_follower(message.term, sender, f"{sender} is the leader in term {message.term}")
             case _:
-                state.become_follower(message.term, None, f"{sender} is in term {message.term}")
+                state.become_follower(message.term, None, f"{sender} has higher term {message.term}")
         return True
 
     def propose(self, kind: EntryKind, data: bytes, cluster_ms: int, wall_ms: int) -> EntryId:
-        """Append an entry of this leader's term; it is committed once ``Ready.committed`` holds it."""
-        assert self.may_propose, "only a leader that stays proposes"
+        """Append an entry in the current term and return its ID. Once committed, it appears in ``Ready.committed``."""
+        assert self.may_propose, "only a leader with no leadership transfer in progress may propose"
         assert kind is not EntryKind.MEMBERSHIP
         return self._append(kind, data, cluster_ms, wall_ms)
 
     def objection(self) -> Objection | None:
-        """Why this node may not change the membership now (thesis 4.1, and Ongaro's correction of 2015).
+        """Return the reason why this node cannot change the membership now, or None if it can.
 
-        Of two changes under way, the second would begin from a membership that may yet be truncated. And without an
-        entry of its own term that is committed, a new leader may still have a change of a former leader in its log that
-        no majority has, while another member has another change: their majorities need not share a member.
+        Only one change may be in flight (thesis 4.1), because a second one would build on a membership that may still
+        be truncated. A new leader must also commit an entry of its own term first (Ongaro's correction of 2015). Until
+        then, its log and another member's log may hold different uncommitted changes from earlier leaders, and the
+        majorities of those memberships need not overlap.
         """
         state = self._state
         if state.role is not Role.LEADER:
@@ -312,9 +319,9 @@ class RaftCore:
         return None
 
     def propose_membership(self, membership: Membership, cluster_ms: int, wall_ms: int) -> EntryId:
-        """Append an entry with another membership, which is in force at once; there is no ``objection``."""
+        """Append a membership entry, which takes effect immediately. ``objection`` must have returned None."""
         assert self.objection() is None
-        assert members.voters_apart(self._state.membership, membership) <= 1, "one voter at a time"
+        assert members.voters_apart(self._state.membership, membership) <= 1, "only one voter may change at a time"
         made = self._append(EntryKind.MEMBERSHIP, members.encode(membership), cluster_ms, wall_ms)
         self._state.note_memberships(self.log.unapplied()[-1:])
         leader.know_members(self._state)
@@ -327,26 +334,26 @@ class RaftCore:
         return EntryId(bare.term, bare.index)
 
     def read_index(self, token: ReadContext) -> None:
-        """Ask for the index from which on a read is linearizable; ``Ready`` answers, or says that it failed here."""
+        """Request a read index for a linearizable read. The result appears in ``Ready.reads`` or ``failed_reads``."""
         if self._state.role is Role.LEADER:
             self._state.reads.add(token)
         else:
             self._state.failed_reads.append(token)
 
     def transfer_to(self, node: NodeId) -> None:
-        """Hand the lead over to ``node`` (thesis 3.10). Nothing may be proposed until it succeeded or was given up."""
+        """Start a leadership transfer to ``node`` (thesis 3.10). Proposals are not allowed until it ends."""
         leader.transfer(self._state, node)
 
     def know_time(self, cluster_ms: int) -> None:
-        """A leader's cluster time, for its heartbeats."""
+        """Advance the cluster time that the leader sends in heartbeats."""
         self._state.cluster_ms = max(self._state.cluster_ms, cluster_ms)
 
     def know_room(self, room: Room) -> None:
-        """So much is on this node's disk: others are told, and entries are taken or not."""
+        """Set this node's disk pressure, which is reported to the leader and decides whether entries are accepted."""
         self._state.room = room
 
     def unreachable(self, node: NodeId) -> None:
-        """What was sent to ``node`` was lost: nothing is taken to arrive until it answers."""
+        """Report that messages to ``node`` were lost. The leader stops pipelining to it until it responds."""
         if node == self._state.leader:
             self._state.doubt_leader()
         progress = self._state.progress.get(node)
@@ -354,17 +361,18 @@ class RaftCore:
             progress.lost()
 
     def snapshot_sent(self, node: NodeId) -> None:
-        """Sending a snapshot to ``node`` has ended, well or not: it is asked what it has."""
+        """Report that a snapshot transfer to ``node`` succeeded or failed. The leader then probes the follower."""
         progress = self._state.progress.get(node)
         if progress is not None and progress.state is State.SNAPSHOT:
-            # The snapshot may be there and its answer lost: only an entry that the log still has can be asked for.
+            # The snapshot may have arrived even if its reply was lost. Probe at the end of the log, because a probe can
+            # only refer to an entry that is not compacted.
             progress.probe(Index(self.log.last + 1))
-            progress.probe_sent = True  # until its next heartbeat: a snapshot that failed is not begun at once again
+            progress.probe_sent = True  # Wait for the next heartbeat, so that a failed snapshot is not retried at once.
 
     # -------------------------------------------------------------------------------------------------------- ready
 
     def ready(self) -> Ready | None:
-        """What must be done now, or None."""
+        """Return the work that the caller must do now, or None if there is none."""
         state = self._state
         if state.role is Role.LEADER:
             leader.begin_reads(state)
@@ -401,12 +409,15 @@ class RaftCore:
         return ready
 
     def take_urgent(self) -> tuple[Outgoing, ...]:
-        """What may be sent between two ``ready``: heartbeats and the like, while the store takes no write."""
+        """Remove and return the messages that need no write, such as heartbeats.
+
+        The caller uses this instead of ``ready`` while the store cannot accept writes.
+        """
         urgent, self._state.send_now = tuple(self._state.send_now), []
         return urgent
 
     def persisted(self, number: int) -> None:
-        """Every hand-over up to ``number`` is durable."""
+        """Report that every ``Ready`` up to sequence number ``number`` is durable."""
         while self._outstanding and self._outstanding[0].number <= number:
             self._durable_hard_state = self._outstanding.popleft().hard_state
         self.log.persisted(number)
@@ -417,17 +428,17 @@ class RaftCore:
             leader.advance_commit(state)
 
     def applied(self, index: Index) -> None:
-        """The caller's state holds everything up to ``index``."""
+        """Report that the state machine has applied all entries up to ``index``."""
         self.log.mark_applied(index)
         self._state.memberships.mark_applied(index)
 
     def take_back(self) -> None:
-        """The caller left some of ``Ready.committed`` for later: the next ``ready`` has what is not ``applied``."""
+        """Deliver the committed entries that the caller has not reported as applied again in the next ``Ready``."""
         self.log.take_back()
 
     @property
     def has_news(self) -> bool:
-        """Whether ``ready`` has something to say; it may turn out that it has not."""
+        """Whether ``ready`` may return work. False positives are possible."""
         state, log = self._state, self.log
         if state.send_now or state.send_once_durable or state.failed_reads or state.events or log.has_committed:
             return True
@@ -437,9 +448,9 @@ class RaftCore:
 
     @property
     def has_more(self) -> bool:
-        """Whether another ``ready`` has something although nothing happened since the last."""
+        """Whether committed entries remain for another ``Ready``, even without new input."""
         return self.log.has_committed
 
     def _is_disk_stalled(self) -> bool:
-        """Whether a hand-over has been under way for too long: a disk that hangs must not keep the lead."""
+        """Return whether the oldest pending write has exceeded the stall timeout, so that a leader must step down."""
         return bool(self._outstanding) and self._ticks - self._outstanding[0].tick >= self._state.settings.stall_ticks

@@ -1,4 +1,4 @@
-"""Elections: asking whether one would be elected, standing, and giving one's own vote (thesis 3.4, 9.6)."""
+"""Leader election: pre-vote, campaigning and voting (thesis 3.4, 9.6)."""
 
 from durable_streams_cluster.common.ids import NodeId, Term
 from durable_streams_cluster.raft import leader, quorum
@@ -8,9 +8,9 @@ from durable_streams_cluster.raft.state import RaftState, Role
 
 
 def ask_around(state: RaftState) -> None:
-    """Ask whether an election would be won, before anybody's term changes (thesis 9.6).
+    """Start a pre-vote, which tests whether this node could win an election without changing any term (thesis 9.6).
 
-    A node that was cut off would come back with a later term otherwise, and depose a leader that does well.
+    Without it, a partitioned node would rejoin with a higher term and depose a healthy leader.
     """
     state.role = Role.PRE_CANDIDATE
     state.votes = {state.node: True}
@@ -23,11 +23,11 @@ def ask_around(state: RaftState) -> None:
 
 
 def stand(state: RaftState, *, transfer: bool = False) -> None:
-    """Stand for election in the next term; ``transfer``: because the leader said so."""
+    """Start an election in the next term. ``transfer`` means that the leader requested it with ``TimeoutNow``."""
     state.hard_state = HardState(Term(state.term + 1), state.node)
     state.role = Role.CANDIDATE
-    # Not even one's own: it counts once it is durable. A node that crashed between voting and writing could vote for
-    # another in the same term, and there would be two leaders.
+    # The node's own vote counts only once it is durable. Otherwise, it could crash before the write, vote for another
+    # candidate in the same term, and cause two leaders to be elected.
     state.votes = {}
     _wait(state)
     for peer in state.other_voters:
@@ -41,13 +41,13 @@ def _wait(state: RaftState) -> None:
 
 
 def vote_is_durable(state: RaftState) -> None:
-    """The vote for oneself is durable."""
+    """Count the candidate's own vote, now that it is durable."""
     state.votes[state.node] = True
     _count(state)
 
 
 def on_vote_reply(state: RaftState, sender: NodeId, message: VoteReply) -> None:
-    """Count an answer, each voter's once, and none to a question of another term."""
+    """Record a vote. Each voter counts once, and replies to requests of other terms are ignored."""
     if message.pre:
         if state.role is Role.PRE_CANDIDATE and message.asked == state.term + 1:
             state.votes[sender] = message.granted
@@ -70,7 +70,10 @@ def _count(state: RaftState) -> None:
 
 
 def on_request_vote(state: RaftState, sender: NodeId, message: RequestVote) -> None:
-    """Vote, or say whether one would. The term is not below ours; a later one was taken, unless this only asks."""
+    """Handle a vote or pre-vote request.
+
+    The request's term is at least this node's. The caller has already adopted a higher term, except for a pre-vote.
+    """
     newest = state.log.newest
     up_to_date = (message.last.term, message.last.index) >= (newest.term, newest.index)
     if message.pre:

@@ -1,4 +1,4 @@
-"""What a member does with the messages of a leader (thesis 3.5)."""
+"""The follower's handling of messages from the leader (thesis 3.5)."""
 
 from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.raft import election
@@ -17,7 +17,7 @@ from durable_streams_cluster.raft.state import RaftState, Role
 
 
 def hear(state: RaftState, leader: NodeId) -> None:
-    """``leader`` leads in this term."""
+    """Accept ``leader`` as the leader of the current term, and reset the election timer."""
     assert state.role is not Role.LEADER, f"two leaders in term {state.term}: {state.node} and {leader}"
     if state.role is not Role.FOLLOWER:
         state.become_follower(state.term, leader, "")
@@ -26,24 +26,28 @@ def hear(state: RaftState, leader: NodeId) -> None:
 
 
 def on_append(state: RaftState, sender: NodeId, message: AppendEntries) -> None:
-    """Take entries, if there is room and the one before them is here; answer once they are durable."""
+    """Append the entries if disk space allows and the previous entry matches. Reply once they are durable."""
     hear(state, sender)
     if state.room is Room.NONE and any(map(grows, message.entries)):
-        # What does not grow is taken: were a new leader's first entry refused by a majority, nobody could read, or
-        # change who belongs, until disks have room again. And the rest is not "rejected": the leader would look
-        # for an entry that is here, and send what is behind it again and again.
+        # Entries without commands are still accepted: if a majority dropped a new leader's first entry, reads and
+        # membership changes would be blocked until disk space is freed. The reply is not a rejection, because the
+        # leader would then probe for a matching entry and resend the following entries in a loop.
         state.send(sender, HeartbeatReply(state.term, 0, Room.NONE, state.clocks.own_ms))
         return
     log = state.log
     if log.backlog_bytes > state.settings.backlog_bytes and message.entries:
-        return  # As if it was lost on the way. What is not committed does not count: it may take others to commit it.
+        # Backpressure: drop the message as if it were lost. Uncommitted entries are not part of the backlog, because
+        # committing them may require further entries.
+        return
     if message.previous.index < log.committed:
-        # Long ago: all that is committed is the leader's, too.
+        # A stale message. All committed entries already match the leader's log.
         if message.wants_answer:
             state.send_durable(sender, AppendReply(state.term, log.committed))
         return
     if not log.has(message.previous):
-        assert message.previous.index > log.committed, f"{sender} has another entry {message.previous.index}"
+        assert message.previous.index > log.committed, (
+            f"{sender} conflicts with committed entry {message.previous.index}"
+        )
         hint = log.conflict_hint(message.previous)
         state.send_durable(sender, AppendReply(state.term, message.previous.index, rejected=True, hint=hint))
         return
@@ -52,7 +56,7 @@ def on_append(state: RaftState, sender: NodeId, message: AppendEntries) -> None:
         state.events.append(Truncated(cut))
         state.forget_memberships(cut)
     state.note_memberships(message.entries)
-    # Not up to the end of the log: what is behind the message may be another leader's, and was not verified.
+    # Commit no further than the end of the message. Later entries are unverified and may be another leader's.
     verified = Index(message.previous.index + len(message.entries))
     log.commit_to(min(message.commit, verified))
     if message.wants_answer:
@@ -60,10 +64,11 @@ def on_append(state: RaftState, sender: NodeId, message: AppendEntries) -> None:
 
 
 def on_heartbeat(state: RaftState, sender: NodeId, message: Heartbeat) -> None:
-    """Note that the leader is there, and how far it knows this log to be committed."""
+    """Reset the election timer, advance the commit index and reply."""
     hear(state, sender)
     assert message.commit <= state.log.last, (
-        f"this node acknowledged log entry {message.commit} and has {state.log.last}: its disk was replaced"
+        f"this node acknowledged log entry {message.commit}, but its log ends at {state.log.last}: "
+        "its disk was replaced"
     )
     state.log.commit_to(message.commit)
     state.leader_has = message.durable
@@ -72,7 +77,7 @@ def on_heartbeat(state: RaftState, sender: NodeId, message: Heartbeat) -> None:
 
 
 def on_snapshot(state: RaftState, sender: NodeId, message: InstallSnapshot) -> SnapshotMeta | None:
-    """Take a snapshot, unless what it brings is here; None when it is not taken."""
+    """Restore from a snapshot and return its metadata, or return None if the log already covers the snapshot."""
     hear(state, sender)
     log, last = state.log, message.meta.last
     taken = None
@@ -88,6 +93,6 @@ def on_snapshot(state: RaftState, sender: NodeId, message: InstallSnapshot) -> S
 
 
 def on_timeout_now(state: RaftState, sender: NodeId) -> None:
-    """Stand at once: the leader asks for it (thesis 3.10). Who is not the leader, or not any more, is ignored."""
+    """Campaign immediately for a leadership transfer (thesis 3.10), if the sender is the current leader."""
     if state.role is Role.FOLLOWER and state.leader == sender and state.may_stand:
         election.stand(state, transfer=True)

@@ -1,4 +1,7 @@
-"""What a leader does: replicate, commit, count its quorum, hand over (thesis 3.5, 3.6, 3.10, 6.2, 10.2.1)."""
+"""The leader: replication, commitment, check quorum, read index and leadership transfer.
+
+See thesis 3.5, 3.6, 3.10, 6.2, 6.4 and 10.2.1.
+"""
 
 from itertools import takewhile
 
@@ -21,7 +24,7 @@ from durable_streams_cluster.raft.state import RaftState, Role
 
 
 def begin(state: RaftState) -> None:
-    """Lead: nothing is known of the others' logs yet."""
+    """Become the leader. Every follower starts in the probe state, because its log is unknown."""
     state.role = Role.LEADER
     state.elapsed = state.heartbeat_elapsed = 0
     state.transferee = None
@@ -33,7 +36,7 @@ def begin(state: RaftState) -> None:
 
 
 def know_members(state: RaftState) -> None:
-    """Send to who is a member, and to nobody else; what a former member acknowledges counts no more."""
+    """Track progress for exactly the current members, so that acknowledgements of removed members no longer count."""
     settings = state.settings
     known = state.progress
     state.progress = {
@@ -43,25 +46,25 @@ def know_members(state: RaftState) -> None:
 
 
 def tick(state: RaftState) -> None:
-    """Time passed."""
+    """Advance the leader's timers by one tick."""
     state.elapsed += 1
     state.heartbeat_elapsed += 1
     state.transfer_elapsed += 1
     for progress in state.progress.values():
         progress.tick(retries=state.elapsed % state.settings.heartbeat_ticks == 0)
     if state.transfer_elapsed >= state.settings.election_ticks:
-        state.transferee = None  # It took too long: this node goes on.
+        state.transferee = None  # The leadership transfer timed out; resume accepting proposals.
     if state.elapsed >= state.settings.election_ticks:
         state.elapsed = 0
         if not _count_quorum(state):
-            state.become_follower(state.term, None, "a majority was not heard from for an election timeout")
+            state.become_follower(state.term, None, "quorum was not active for an election timeout")
             return
     if state.heartbeat_elapsed >= state.settings.heartbeat_ticks:
         send_heartbeats(state)
 
 
 def _count_quorum(state: RaftState) -> bool:
-    """Whether a majority was heard from since the last count (thesis 6.2)."""
+    """Return whether a majority responded since the last check, and start a new interval (thesis 6.2)."""
     heard = [state.node, *(peer for peer, progress in state.progress.items() if progress.active)]
     for progress in state.progress.values():
         progress.active, progress.was_active = False, progress.active
@@ -69,30 +72,30 @@ def _count_quorum(state: RaftState) -> bool:
 
 
 def send_heartbeats(state: RaftState) -> None:
-    """To all, with the newest round of reads."""
+    """Send every peer a heartbeat that carries the latest read index round."""
     state.heartbeat_elapsed = 0
     durable = state.log.durable if state.log.durable >= state.first_of_term else Index(0)
     for peer, progress in state.progress.items():
-        # No more than it is known to have: it could not tell otherwise whether that is its own.
+        # Cap the commit index at the match index: beyond it, the follower's entries may differ from the leader's.
         commit = min(progress.match, state.log.committed)
         state.send(peer, Heartbeat(state.term, commit, state.reads.round, state.cluster_ms, durable))
 
 
 def begin_reads(state: RaftState) -> None:
-    """Begin a round for the reads that wait, once this leader knows what is committed (thesis 6.4, step 1)."""
+    """Start a read index round for the waiting reads, once an entry of this term is committed (thesis 6.4, step 1)."""
     if state.log.committed >= state.first_of_term and state.reads.begin(state.log.committed):
         send_heartbeats(state)
 
 
 def send_entries(state: RaftState) -> None:
-    """Send each follower what it lacks, as far as its window lets; news of the commit index if nothing else."""
+    """Send each follower its missing entries as flow control allows, or else the new commit index."""
     for peer, progress in state.progress.items():
         while (not progress.paused or progress.nudge) and _send_some(state, peer, progress):
             pass
 
 
 def may_send(state: RaftState) -> bool:
-    """Whether ``send_entries`` has something for a follower, perhaps: entries, or news of the commit index."""
+    """Return whether ``send_entries`` may have entries or a new commit index to send."""
     last, committed = state.log.last, state.log.committed
     for each in state.progress.values():
         if each.nudge or (each.state is State.PROBE and not each.probe_sent):
@@ -103,11 +106,12 @@ def may_send(state: RaftState) -> bool:
 
 
 def lacks_room(state: RaftState) -> bool:
-    """Whether this node leads a majority of voters, and without those whose disks are almost full it is none.
+    """Return whether a majority of voters is active, but only if those with almost full disks are counted.
 
-    What they are sent yet leaves no room for deletes; and once they take nothing, nothing commits.
+    Further appends would use up the space that those voters need for deletes. Once they stop accepting entries, nothing
+    can commit.
     """
-    for each in state.progress.values():  # Each append asks: hardly ever is there more to look at.
+    for each in state.progress.values():  # Fast path: this runs for every append, and disk pressure is rare.
         if each.room >= Room.LOW:
             break
     else:
@@ -119,10 +123,11 @@ def lacks_room(state: RaftState) -> bool:
 
 
 def _send_scant(state: RaftState, peer: NodeId, progress: Progress) -> bool:
-    """Send a follower without room what does not grow; and a little more while nothing is let in that only grows.
+    """Send at most one small message to a follower whose disk is full. Always return False.
 
-    Then it is a majority that has no room, and deletes are what makes some. Otherwise the others commit, and what is
-    left of its disk is kept.
+    Entries without commands are always sent. Commands are sent only while the quorum is low on disk space: writes that
+    only add data are then rejected, and deletes have to commit to free space. Otherwise, the other voters can commit
+    without this follower, so its remaining space is preserved.
     """
     log = state.log
     previous = Index(progress.next - 1)
@@ -130,7 +135,7 @@ def _send_scant(state: RaftState, peer: NodeId, progress: Progress) -> bool:
     found = log.entries(progress.next, SCANT_BYTES) or []
     if found and grows(found[0]) and (len(found[0].data) > SCANT_BYTES or not lacks_room(state)):
         found = []
-    # One kind or the other: it may have no room even for the little.
+    # Do not mix commands with other entries: the follower may drop even a small message with commands.
     entries = list(takewhile(lambda each: grows(each) == grows(found[0]), found))
     if term is None or not entries:
         progress.wait()
@@ -141,7 +146,7 @@ def _send_scant(state: RaftState, peer: NodeId, progress: Progress) -> bool:
 
 
 def _send_some(state: RaftState, peer: NodeId, progress: Progress) -> bool:
-    """Send one message; whether there may be more to send in this turn."""
+    """Send at most one message, and return whether more may be sent in this step."""
     if progress.room is Room.NONE:
         return _send_scant(state, peer, progress)
     log = state.log
@@ -161,20 +166,20 @@ def _send_some(state: RaftState, peer: NodeId, progress: Progress) -> bool:
     if progress.must_wait_alone(size):
         if not progress.nudge:
             return False
-        entries, size = [], 0  # What is under way may be lost, and then nothing would ever make room for it.
+        entries, size = [], 0  # The in-flight messages may be lost, which would block the large one forever.
     wants_answer = bool(entries) or progress.state is not State.REPLICATE or progress.nudge
     message = AppendEntries(state.term, EntryId(term, previous), tuple(entries), log.committed, wants_answer)
     state.send(peer, message)
     progress.sent(entries[-1].index if entries else previous, size, log.committed)
-    # What must be read from disk takes a moment, and others wait for the turn to end: one message of it at a time.
+    # Reading from disk blocks the step, so send at most one message per step that is not in memory.
     return bool(entries) and log.remembers(progress.next)
 
 
 def on_append_reply(state: RaftState, sender: NodeId, message: AppendReply) -> None:
-    """Move what is known of a follower, and with it what is committed."""
+    """Update the follower's progress and advance the commit index."""
     progress = state.progress.get(sender)
     if progress is None:
-        return  # Not a member: what it holds never counts.
+        return  # Acknowledgements from non-members never count.
     progress.active, progress.quiet_ticks = True, 0
     if message.rejected:
         progress.rejected(message.match, state.log.common(message.hint))
@@ -189,7 +194,7 @@ def on_append_reply(state: RaftState, sender: NodeId, message: AppendReply) -> N
 
 
 def on_heartbeat_reply(state: RaftState, sender: NodeId, message: HeartbeatReply) -> None:
-    """The follower knows of no later term; what was lost on the way to it is sent again."""
+    """Record that the follower still accepts this term, and schedule the retransmission of lost messages."""
     progress = state.progress.get(sender)
     if progress is None:
         return
@@ -197,30 +202,34 @@ def on_heartbeat_reply(state: RaftState, sender: NodeId, message: HeartbeatReply
     state.clocks.heard(sender, message.wall_ms)
     state.reads.heard(sender, message.round)
     if state.transferee == sender:
-        _hand_over_if_ready(state)  # Again: the word may have been lost.
+        _hand_over_if_ready(state)  # Resend TimeoutNow, which may have been lost.
 
 
 def advance_commit(state: RaftState) -> None:
-    """Commit what a majority holds durably.
+    """Commit the entries that are durable on a majority.
 
-    Only an entry of the own term commits by counting (thesis 3.6.2, figure 3.7): one of an older term may be on a
-    majority and still be replaced by a leader that has a later one. Older entries commit with it. A leader counts
-    itself only for what its own disk holds.
+    Only an entry of the current term is committed by counting replicas (thesis 3.6.2, figure 3.7), and earlier entries
+    are committed with it. An entry of an older term can be on a majority and still be overwritten by a leader whose log
+    ends in a later term. The leader counts itself only for entries that are durable on its own disk.
     """
     match = {peer: progress.match for peer, progress in state.progress.items()}
     index = quorum.committed_index(match | {state.node: state.log.durable}, state.voters)
     if index > state.log.committed and state.log.term_at(index) == state.term:
         state.log.commit_to(index)
         if state.node not in state.voters and index >= state.memberships.newest_index:
-            # Not before: until then the former members may be the majority (thesis 4.2.2).
+            # Step down only after the removal commits: until then, the old membership may still be needed for a
+            # majority (thesis 4.2.2).
             resign(state, "this node was removed")
 
 
 def transfer(state: RaftState, target: NodeId) -> None:
-    """Hand over to ``target`` once it has the whole log; nothing is proposed meanwhile. Given up after a timeout."""
+    """Start a leadership transfer, which sends ``TimeoutNow`` once ``target`` has the whole log.
+
+    Proposals are not allowed meanwhile. The transfer is aborted after an election timeout.
+    """
     assert state.role is Role.LEADER
     assert target in state.progress
-    assert target in state.voters, "a learner does not stand"
+    assert target in state.voters, "cannot transfer leadership to a learner"
     state.transferee = target
     state.transfer_elapsed = 0
     _hand_over_if_ready(state)
@@ -234,7 +243,7 @@ def _hand_over_if_ready(state: RaftState) -> None:
 
 
 def resign(state: RaftState, reason: str) -> None:
-    """Stop leading at once; the follower that has most is told to stand."""
+    """Step down immediately, and send ``TimeoutNow`` to the most up-to-date voter, preferring active ones."""
     best = max(state.other_voters, key=lambda peer: (state.progress[peer].active, state.progress[peer].match))
     state.send(best, TimeoutNow(state.term))
     state.become_follower(state.term, None, reason)

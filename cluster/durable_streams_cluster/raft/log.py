@@ -1,4 +1,4 @@
-"""The log as the core sees it: what the disk holds, and the newest entries that it may not hold yet."""
+"""The core's view of the Raft log: the stored entries plus an in-memory tail that may not be durable yet."""
 
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -8,84 +8,88 @@ from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.raft.messages import NOTHING, Entry, EntryId
 
 READ_AT_ONCE = 64
-"""Entries read from disk for one message, at most: 2.5 µs each (measured; of 600 bytes, in RocksDB's memory)."""
+"""Maximum number of entries read from disk for one message. A 600-byte entry in RocksDB's memory takes 2.5 µs."""
 
 
 class LogReader(Protocol):
-    """What storage offers: the log on disk, ``first`` to ``last`` without a hole; empty when ``first > last``.
+    """Read access to the stored log, which is contiguous from ``first`` to ``last`` and empty if ``first > last``.
 
-    It holds what was handed over up to now, whether it is durable or not.
+    It includes the entries of every ``Ready`` written so far, durable or not.
     """
 
     @property
     def first(self) -> Index:
-        """Index of the oldest entry kept."""
+        """The index of the oldest retained entry."""
         ...
 
     @property
     def last(self) -> Index:
-        """Index of the newest entry."""
+        """The index of the last entry."""
         ...
 
     def entry(self, index: Index) -> Entry | None:
-        """One entry, None outside the log."""
+        """Return the entry at ``index``, or None if it is outside the log."""
         ...
 
     def term(self, index: Index) -> Term | None:
-        """The term of one entry; also of the one before ``first``, if that is known. None elsewhere."""
+        """Return the term at ``index``, or None if it is unknown. It may also be known for ``first - 1``."""
         ...
 
 
 class RaftLog:
-    """The newest entries in memory, older ones on disk, and the marks between them.
+    """The log, with recent entries in memory and older ones on disk, and its durable, commit and applied indexes.
 
-    In memory is every entry that is not applied, and behind it up to ``cache_bytes`` of those that are, for followers
-    that are a little late.
+    Memory holds every unapplied entry, plus up to ``cache_bytes`` of applied entries for followers that lag slightly.
 
-    Invariants (``check``):
+    Invariants (see ``check``):
 
-    1. applied <= committed <= last, and durable <= handed <= last.
-    2. What is in memory is without a hole, ends at ``last``, and reaches back to ``applied`` at least.
-    3. Nothing at or below ``committed`` is ever truncated.
-    4. The disk is asked for nothing that is in memory, nor for what a snapshot replaced: it may still hold that.
+    1. applied <= committed <= last, and durable <= submitted <= last.
+    2. The in-memory tail is contiguous, ends at ``last``, and includes every entry after ``applied``.
+    3. No entry at or below ``committed`` is ever truncated.
+    4. The disk is never read for entries that are in memory or that a snapshot replaced, because it may still hold
+       stale versions of them.
     """
 
     def __init__(self, reader: LogReader, applied: EntryId, cache_bytes: int = 0) -> None:
-        """Load what is durable but not applied; ``applied`` comes from the state, stored with it in one batch."""
+        """Load the stored entries after ``applied``, which the caller stores atomically with the state machine."""
         self._reader = reader
         self._cache_bytes = cache_bytes
         self.applied = applied.index
         self.committed = applied.index
         self._applied_term = applied.term
         self._restored = NOTHING
-        """What the last snapshot held that was taken since the start: nothing before it can be read any more."""
+        """The last entry of the latest snapshot restored in this run. Earlier entries can no longer be read."""
         self.last = max(reader.last, applied.index)
         self.handed = self.last
+        """The last index that was passed to the caller for writing."""
         self.durable = self.last
         self._handed_committed = applied.index
         self.backlog_bytes = 0
-        """Of the entries that are committed and not applied."""
+        """The size of the entries that are committed but not applied."""
         self._tail: list[Entry] = []
         self._kept_bytes = 0
-        """Of the applied entries in ``_tail``."""
+        """The memory used by the applied entries in ``_tail``."""
         self._outstanding: deque[tuple[int, Index, Index]] = deque()
-        """Hand-overs that are not durable: number, the first index that it rewrites (above all: none), and its last."""
+        """Writes that are not durable yet, as (Ready sequence number, first overwritten index, last index).
+
+        A write that overwrites nothing has its last index plus one as the second item.
+        """
         self._rewritten: Index | None = None
-        """The first index that the next hand-over rewrites, if that was handed over before."""
+        """The first previously submitted index that the next write overwrites, if any."""
         for number in range(applied.index + 1, reader.last + 1):
             entry = reader.entry(Index(number))
-            assert entry is not None, "the log has no hole"
+            assert entry is not None, "the log has a gap"
             self._tail.append(entry)
         self.last_term = self._tail[-1].term if self._tail else (reader.term(self.last) or applied.term)
 
     @property
     def newest(self) -> EntryId:
-        """The last entry."""
+        """The term and index of the last entry."""
         return EntryId(self.last_term, self.last)
 
     @property
     def first(self) -> Index:
-        """The oldest entry that can be read, in memory or on disk."""
+        """The index of the oldest readable entry, in memory or on disk."""
         in_memory, on_disk = self._first_in_memory, self._reader.first
         reaches = on_disk <= self._reader.last and self._reader.last + 1 >= in_memory
         return Index(max(on_disk, self._restored.index + 1)) if reaches and on_disk < in_memory else in_memory
@@ -97,7 +101,7 @@ class RaftLog:
     # ------------------------------------------------------------------------------------------------------- reading
 
     def term_at(self, index: Index) -> Term | None:
-        """The term of an entry; 0 of the one before the first ever; None of one that is not there any more, or yet."""
+        """Return the term at ``index``: 0 for index 0, and None if the entry is compacted or beyond the end."""
         if index == self.last:
             return self.last_term
         if index == 0:
@@ -111,15 +115,18 @@ class RaftLog:
         return self._reader.term(index) if index > self._restored.index else None
 
     def has(self, entry: EntryId) -> bool:
-        """Whether this entry is in the log, as far as it is not compacted away."""
+        """Return whether the log contains this entry. A compacted entry whose term is unknown does not match."""
         return self.term_at(entry.index) == entry.term
 
     def reaches(self, index: Index) -> bool:
-        """Whether what follows ``index`` can be sent to somebody who has this entry."""
+        """Return whether a follower whose log ends at ``index`` can catch up without a snapshot."""
         return index + 1 >= self.first and self.term_at(index) is not None
 
     def entries(self, start: Index, max_bytes: int) -> list[Entry] | None:
-        """Entries from ``start`` on: at least one if there is one, then up to ``max_bytes``; None if it is gone."""
+        """Return up to ``max_bytes`` of entries from ``start``, or None if ``start`` is compacted.
+
+        The first entry is returned even if it exceeds the limit.
+        """
         if start < self.first:
             return None
         found: list[Entry] = []
@@ -136,20 +143,20 @@ class RaftLog:
         read_to = min(in_memory, start + READ_AT_ONCE)
         for number in range(start, read_to):
             entry = self._reader.entry(Index(number))
-            assert entry is not None, "the log has no hole"
+            assert entry is not None, "the log has a gap"
             yield entry
         if read_to >= in_memory:
             for place in range(max(start, in_memory) - in_memory, len(self._tail)):
                 yield self._tail[place]
 
     def remembers(self, index: Index) -> bool:
-        """Whether this entry and those behind it are in memory."""
+        """Return whether the entries from ``index`` onward are in memory."""
         return index >= self._first_in_memory
 
     def conflict_hint(self, previous: EntryId) -> EntryId:
-        """The newest entry here that a leader with ``previous`` may have, too.
+        """Return the last local entry that may match the log of a leader whose entry ``previous`` is missing here.
 
-        Terms only grow along a log: what is here of a later term than ``previous``, the leader has not at that index.
+        Terms never decrease along a log, so local entries with a higher term than ``previous`` cannot match.
         """
         index = Index(min(previous.index - 1, self.last))
         while index > self.committed and (self.term_at(index) or 0) > previous.term:
@@ -157,7 +164,7 @@ class RaftLog:
         return EntryId(self.term_at(index) or Term(0), index) if index > 0 else NOTHING
 
     def common(self, hint: EntryId) -> Index:
-        """The newest index here that a follower may have, too, whose newest possible common entry is ``hint``."""
+        """Return the last index at which this log may match that of a follower that sent the rejection ``hint``."""
         index = Index(min(hint.index, self.last))
         while index > 0:
             term = self.term_at(index)
@@ -169,7 +176,7 @@ class RaftLog:
     # ------------------------------------------------------------------------------------------------------- changing
 
     def append(self, entry: Entry) -> None:
-        """Add one entry."""
+        """Append one entry."""
         assert entry.index == self.last + 1
         assert entry.term >= self.last_term
         self._tail.append(entry)
@@ -177,13 +184,13 @@ class RaftLog:
         self.last_term = entry.term
 
     def merge(self, entries: Sequence[Entry]) -> Index | None:
-        """Take a leader's entries, of which the one before the first is here.
+        """Merge entries from the leader. The entry before the first one must already be in the log.
 
-        Only a conflict truncates: entries that are here already may come late, or twice, and what is behind them may be
-        newer than the message.
+        Only a conflict truncates the log. A message may be delayed or duplicated, so the entries after it may be newer
+        than the message.
 
         Returns:
-            The first index that was truncated, if any.
+            The first truncated index, or None if nothing was truncated.
         """
         cut: Index | None = None
         for place, entry in enumerate(entries):
@@ -199,7 +206,7 @@ class RaftLog:
         return cut
 
     def _truncate(self, index: Index) -> None:
-        assert index > self.committed, f"entry {index} is committed, and a leader has another one"
+        assert index > self.committed, f"cannot truncate committed entry {index}"
         while self.last >= index:
             self._tail.pop()
             self.last = Index(self.last - 1)
@@ -210,11 +217,11 @@ class RaftLog:
         self.durable = min(self.durable, self.last)
 
     def restore(self, last: EntryId) -> None:
-        """Begin anew behind a snapshot; everything up to ``last`` is in the state that it brings."""
+        """Reset the log to start after a snapshot that includes all entries up to ``last``."""
         assert last.index > self.committed
         self._tail.clear()
         self._kept_bytes = self.backlog_bytes = 0
-        # What was committed is still durable, if not as entries; what was behind it is replaced.
+        # Committed entries stay durable, as entries or in the snapshot. Everything after them is replaced.
         self.durable = min(self.durable, self.committed)
         self.last, self.last_term = last.index, last.term
         self.committed = self.applied = self.handed = self._handed_committed = last.index
@@ -222,10 +229,10 @@ class RaftLog:
         self._restored = last
         self._rewritten = Index(0)
 
-    # ------------------------------------------------------------------------------------------------------- marks
+    # ------------------------------------------------------------------------------------- durable, committed, applied
 
     def hand_out(self, number: int) -> tuple[Entry, ...]:
-        """The entries that were never handed to the disk, or not since they were replaced, in hand-over ``number``."""
+        """Return the entries that still have to be written, and record them as part of Ready ``number``."""
         fresh = self._slice(self.handed, self.last)
         if fresh or self._rewritten is not None:
             rewritten = self._rewritten if self._rewritten is not None else Index(self.last + 1)
@@ -235,7 +242,7 @@ class RaftLog:
         return fresh
 
     def persisted(self, number: int) -> None:
-        """Hand-overs up to ``number`` are durable: so is what no later one rewrites."""
+        """Mark the writes up to Ready ``number`` as durable, except for entries that are overwritten later."""
         reached: Index | None = None
         while self._outstanding and self._outstanding[0][0] <= number:
             reached = self._outstanding.popleft()[2]
@@ -248,14 +255,14 @@ class RaftLog:
         self.durable = max(self.durable, stable)
 
     def commit_to(self, index: Index) -> None:
-        """Everything up to ``index`` is committed; never less than before."""
+        """Advance the commit index to ``index``. It never decreases."""
         assert index <= self.last
         if index > self.committed:
             self.backlog_bytes += sum(len(entry.data) for entry in self._slice(self.committed, index))
             self.committed = index
 
     def hand_out_committed(self, max_bytes: int | None = None) -> tuple[Entry, ...]:
-        """Committed entries that were never handed out to be applied: one at least, then up to ``max_bytes``."""
+        """Return the next committed entries to apply: up to ``max_bytes``, but at least one if any are waiting."""
         upto = self.committed
         if upto == self._handed_committed:
             return ()
@@ -271,22 +278,22 @@ class RaftLog:
         return fresh
 
     def take_back(self) -> None:
-        """What was handed out to be applied, and is not, will be handed out again."""
+        """Make ``hand_out_committed`` return all unapplied entries again."""
         self._handed_committed = self.applied
 
     def unapplied(self) -> tuple[Entry, ...]:
-        """The entries that are not in the state."""
+        """Return the entries after the applied index."""
         return self._slice(self.applied, self.last)
 
     @property
     def has_committed(self) -> bool:
-        """Whether ``hand_out_committed`` has anything."""
+        """Whether ``hand_out_committed`` would return entries."""
         return self.committed > self._handed_committed
 
     def mark_applied(self, index: Index) -> None:
-        """The caller applied everything up to ``index``: memory beyond the cache is released.
+        """Advance the applied index to ``index``, and evict the applied entries that exceed the cache size.
 
-        What it applied before a snapshot took the place of that may be told late.
+        A late report for entries that a snapshot has since replaced is ignored.
         """
         assert index <= self.committed
         if index <= self._restored.index:
@@ -322,5 +329,5 @@ class RaftLog:
 
 
 def _cost(entry: Entry) -> int:
-    """Bytes of an entry in memory, about."""
+    """Return the approximate memory usage of an entry, in bytes."""
     return len(entry.data) + 128

@@ -1,8 +1,8 @@
-"""Who belongs to a group, and the steps from one membership to the next (thesis chapter 4).
+"""Group membership and single-server configuration changes (thesis chapter 4).
 
-One voter is added or removed at a time, so that any majority before a step and any after it share a member; joint
-consensus is not supported. A learner is sent everything and counts for nothing. A membership is in force from the
-moment that its entry is in a log, committed or not, and goes again if the entry is truncated (thesis 4.1).
+Voters are added or removed one at a time, so that any majority before a change overlaps any majority after it. Joint
+consensus is not supported. A learner receives the log but does not count toward a quorum. A membership takes effect as
+soon as its entry is in the log, committed or not, and is rolled back if the entry is truncated (thesis 4.1).
 """
 
 from enum import Enum
@@ -14,63 +14,63 @@ from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.common.limits import MAX_MEMBERS
 
 REMEMBERED = 64
-"""Members that were removed, by their incarnation: they are told so when they come back."""
+"""The number of removed instance IDs to retain, so that a removed member that reconnects learns of its removal."""
 _FORMAT = 1
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """One replica, as all members know it."""
+    """One member of a group."""
 
     node: NodeId
     incarnation: int = 0
-    """Of its data directory. A directory that was wiped has another one: it is not this member."""
+    """The instance ID of the member's data directory. A wiped directory gets a new ID and is a different member."""
     address: str = ""
-    """``HOST:PORT`` of its peer listener."""
+    """``HOST:PORT`` of the member's peer listener."""
     voter: bool = True
     rises: bool = False
-    """A learner that becomes a voter as soon as it has caught up."""
+    """Whether this learner is promoted to voter as soon as it has caught up."""
 
 
 class ReplicaId(NamedTuple):
-    """Who a replica is: a name, and the number of its data directory (DESIGN: Identity)."""
+    """The identity of a replica: its node name and the instance ID of its data directory (DESIGN: Identity)."""
 
     node: NodeId
     incarnation: int = 0
-    """As of ``Member``; a member of the same name with another one is not this replica."""
+    """A member with the same name but another instance ID is not this replica."""
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True):
-    """Who is sent the log, and who of them counts for a quorum.
+    """The voters and learners of a group.
 
-    Invariants: members are in the order of their names, which differ; no member's incarnation is among ``removed``.
+    Invariants: members are sorted by name, names are unique, and no member's instance ID is in ``removed``.
     """
 
     members: tuple[Member, ...] = ()
     removed: tuple[int, ...] = ()
-    """Incarnations of former members, the newest last."""
+    """The instance IDs of removed members, oldest first."""
 
     @classmethod
     def of(cls, *voters: str) -> "Membership":
-        """These voters, of whom nothing else is known."""
+        """Return a membership of these voters, without addresses or instance IDs."""
         return cls(tuple(Member(NodeId(name)) for name in sorted(voters)))
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
-        """All members."""
+        """The names of all members."""
         return tuple(each.node for each in self.members)
 
     @property
     def voters(self) -> tuple[NodeId, ...]:
-        """Who counts."""
+        """The names of the voters."""
         return tuple(each.node for each in self.members if each.voter)
 
     @property
     def learners(self) -> tuple[NodeId, ...]:
-        """Who does not."""
+        """The names of the learners."""
         return tuple(each.node for each in self.members if not each.voter)
 
     def member(self, node: NodeId) -> Member | None:
-        """The member of this name."""
+        """Return the member with this name, or None."""
         return next((each for each in self.members if each.node == node), None)
 
     def _with(self, member: Member) -> "Membership":
@@ -82,25 +82,25 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AddLearner(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Send everything to a new member."""
+    """A change that adds a member as a learner."""
 
     member: Member
 
 
 class Promote(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Let a learner count."""
+    """A change that promotes a learner to voter."""
 
     node: NodeId
 
 
 class Remove(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Let a member count no more, and send it nothing."""
+    """A change that removes a voter or learner."""
 
     node: NodeId
 
 
 class Readdress(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """A member listens elsewhere."""
+    """A change that updates a member's peer address."""
 
     node: NodeId
     address: str
@@ -110,25 +110,25 @@ Change = AddLearner | Promote | Remove | Readdress
 
 
 class Objection(Enum):
-    """Why a membership is not changed now. The values are for people."""
+    """The reason why a membership change is rejected. The values are user-facing messages."""
 
-    NOT_LEADER = "this node does not lead"
-    NEW_TERM = "the leader is new, and its term has no committed entry yet"
-    IN_FLIGHT = "another change is under way"
-    TRANSFER = "leadership is being handed over"
-    NOTHING = "it is so already"
+    NOT_LEADER = "this node is not the leader"
+    NEW_TERM = "the leader has not committed an entry in its term yet"
+    IN_FLIGHT = "another membership change is in progress"
+    TRANSFER = "a leadership transfer is in progress"
+    NOTHING = "the change is already in effect"
     NAME = "another member has this name"
-    REMOVED = "this data directory was a member, and was removed: an empty one may join"
-    COPY = "another member has this data directory: it was copied, and an empty one may join"
-    FULL = f"there are {MAX_MEMBERS} members, and no more are supported"
+    REMOVED = "this data directory belongs to a removed member; join with an empty one"
+    COPY = "this data directory is a copy of another member's; join with an empty one"
+    FULL = f"the cluster has reached its limit of {MAX_MEMBERS} members"
     UNKNOWN = "no member has this name"
-    LAST = "it is the last voter"
-    BEHIND = "it has not caught up"
-    QUORUM = "too few of the voters are heard from for that"
+    LAST = "the last voter cannot be removed"
+    BEHIND = "the member has not caught up with the leader"
+    QUORUM = "too few voters are active to keep a quorum after this change"
 
 
 def changed(now: Membership, change: Change) -> Membership | Objection:
-    """The membership that follows from ``now``, or why there is none."""
+    """Return the membership that results from the change, or the reason why the change is invalid."""
     match change:
         case AddLearner(member):
             known = now.member(member.node)
@@ -161,7 +161,7 @@ def changed(now: Membership, change: Change) -> Membership | Objection:
 
 
 def voters_apart(one: Membership, other: Membership) -> int:
-    """How many voters one of the two has and the other has not."""
+    """Return the number of voters that are in only one of the two memberships."""
     return len(set(one.voters) ^ set(other.voters))
 
 
@@ -172,20 +172,24 @@ _decoder = msgspec.msgpack.Decoder(tuple[int, Membership])
 
 
 def encode(membership: Membership) -> bytes:
-    """What an entry holds."""
+    """Encode a membership as the data of a log entry."""
     return _encoder.encode((_FORMAT, membership))
 
 
 def decode(data: bytes) -> Membership:
-    """See :func:`encode`; raises ValueError (``msgspec.DecodeError`` is one) for what this build does not know."""
+    """Decode the data of a membership entry.
+
+    Raises:
+        ValueError: The data is malformed (``msgspec.DecodeError``) or has an unsupported format.
+    """
     format_, membership = _decoder.decode(data)
     if format_ != _FORMAT:
-        raise ValueError(f"a membership of format {format_}, this build knows {_FORMAT}")
+        raise ValueError(f"unsupported membership format {format_}; this build supports format {_FORMAT}")
     return membership
 
 
 class Memberships:
-    """Which membership holds at which entry of a log: the applied one, and those behind it."""
+    """The applied membership and the memberships in the unapplied part of the log."""
 
     def __init__(self, base: Membership) -> None:
         self._base = base
@@ -193,41 +197,41 @@ class Memberships:
 
     @property
     def newest(self) -> Membership:
-        """What is in force."""
+        """The effective membership."""
         return self._later[-1][1] if self._later else self._base
 
     @property
     def newest_index(self) -> Index:
-        """The entry that brought it; 0: one that is applied."""
+        """The index of the effective membership's entry, or 0 if that entry is already applied."""
         return self._later[-1][0] if self._later else Index(0)
 
     @property
     def applied(self) -> Membership:
-        """As of the last entry that is applied."""
+        """The membership at the applied index."""
         return self._base
 
     def append(self, index: Index, membership: Membership) -> None:
-        """The log has an entry with a membership."""
+        """Record the membership entry at ``index``."""
         assert index > self.newest_index
         self._later.append((index, membership))
 
     def truncate(self, index: Index) -> None:
-        """The entries from ``index`` on are gone."""
+        """Discard the memberships from ``index`` onward."""
         while self._later and self._later[-1][0] >= index:
             self._later.pop()
 
     def mark_applied(self, index: Index) -> None:
-        """Everything up to ``index`` is in the state."""
+        """Advance the applied membership to the one in effect at ``index``."""
         while self._later and self._later[0][0] <= index:
             self._base = self._later.pop(0)[1]
 
     def restore(self, membership: Membership) -> None:
-        """A snapshot brought this one, and the log is empty."""
+        """Reset the history to the membership of a snapshot."""
         self._base = membership
         self._later.clear()
 
     def at(self, index: Index) -> Membership:
-        """As of an entry that is not older than the applied state."""
+        """Return the membership in effect at ``index``, which must not precede the applied index."""
         found = self._base
         for place, membership in self._later:
             if place <= index:

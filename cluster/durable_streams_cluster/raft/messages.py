@@ -1,7 +1,7 @@
-"""Values of the Raft core: entries, hard state, membership, and the messages between nodes.
+"""Value types of the Raft core: log entries, hard state, snapshot metadata and the messages between nodes.
 
-Every message carries the term of its sender when it was made. Who sent it, in which cluster and from
-which incarnation, is known of what brings it (``transport``); one from elsewhere never gets here.
+Every message carries its sender's term at the time of creation. The sender's name, cluster and instance ID are
+properties of the connection (see ``transport``), so messages from other clusters never reach the core.
 """
 
 from enum import IntEnum
@@ -16,26 +16,26 @@ from durable_streams_cluster.raft.membership import Membership
 
 
 class EntryKind(IntEnum):
-    """What an entry holds. The numbers are stored; never reuse one."""
+    """The type of a log entry. The values are stored on disk and must never be reused."""
 
     NOOP = 1
-    """A new leader's first entry: committing it commits everything before it (thesis 3.6.2)."""
+    """A new leader's first entry. Committing it commits all earlier entries (thesis 3.6.2)."""
     COMMANDS = 2
     MEMBERSHIP = 3
-    """Who belongs to the group from this entry on (``membership``)."""
+    """A configuration change. The data is the encoded membership that is in effect from this entry on."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """One entry of the log. The core looks into the ``data`` of memberships alone.
+    """A log entry. The core interprets ``data`` only for membership entries.
 
-    The checksum is made once, and checked on every hop.
+    The leader computes the checksum once, and every hop verifies it.
     """
 
     term: Term
     index: Index
     kind: EntryKind
     feature_level: int
-    """The features a replica must know to apply this entry."""
+    """The feature level that a replica must support to apply this entry."""
     cluster_ms: int
     wall_ms: int
     data: bytes
@@ -43,34 +43,34 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
 
 SCANT_BYTES = 16 * KIB
-"""In one message to a follower whose disk is full, at most."""
+"""Maximum size of the entries in one message to a follower whose disk is full."""
 
 
 def grows(entry: Entry) -> bool:
-    """Whether an entry takes room on a disk. The others are no more than what an election writes anyway."""
+    """Return whether an entry uses significant disk space. Other entries cost no more than an election does."""
     return entry.kind is EntryKind.COMMANDS
 
 
 class EntryId(msgspec.Struct, frozen=True, array_like=True):
-    """Which entry: two logs that hold the same id are equal up to it (thesis 3.5, log matching)."""
+    """The term and index of an entry. Two logs with the same ID are identical up to it (thesis 3.5, log matching)."""
 
     term: Term
     index: Index
 
 
 NOTHING = EntryId(Term(0), Index(0))
-"""Before the first entry of any log."""
+"""The position before the first entry of any log."""
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True):
-    """What must be durable before any answer that depends on it (thesis 3.3)."""
+    """The state that must be durable before any reply that depends on it is sent (thesis 3.3)."""
 
     term: Term = Term(0)
     vote: NodeId | None = None
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
-    """What a snapshot holds: the state after this entry, and who were members then."""
+    """The last entry that a snapshot includes, and the membership at that entry."""
 
     last: EntryId
     membership: Membership
@@ -80,107 +80,112 @@ _SEAL = Layout(">QQBHQQ")
 
 
 def entry_crc(entry: Entry) -> int:
-    """CRC-32 over term, index, kind, feature level, stamps and data."""
+    """Return the CRC-32 of the entry's term, index, kind, feature level, timestamps and data."""
     head = _SEAL.pack(entry.term, entry.index, entry.kind, entry.feature_level, entry.cluster_ms, entry.wall_ms)
     return crc32(entry.data, crc32(head))
 
 
 class Room(IntEnum):
-    """How much room there is on a member's disk, in steps that mean something to others; the lowest is the most."""
+    """A member's level of disk pressure. Higher values mean less free disk space."""
 
     PLENTY = 0
     ENOUGH = 1
-    """One with plenty had better lead."""
+    """Writes are accepted, but leadership should move to a member without disk pressure."""
     LOW = 2
-    """What only takes room is refused by a leader, and if it is so at a majority."""
+    """Writes that only add data are rejected if the leader or a majority is at this level."""
     NONE = 3
-    """No commands are taken, or few and small ones; only what consensus needs."""
+    """Only the entries that consensus needs are accepted, and at most a few small commands."""
 
 
 # --------------------------------------------------------------------------------------------------------- messages
 
 
 class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Thesis 3.4, and 9.6 when it only asks whether a vote would be given."""
+    """A request for a vote (thesis 3.4) or a pre-vote (thesis 9.6)."""
 
     term: Term
-    """The term that the candidate stands in, or would stand in."""
+    """The term in which the candidate campaigns, or would campaign after a pre-vote."""
     last: EntryId
-    """The candidate's newest entry."""
+    """The candidate's last entry."""
     pre: bool = False
-    """Whether it only asks: nobody's term or vote changes."""
+    """Whether this is a pre-vote, which changes no term or vote."""
     transfer: bool = False
-    """Whether the leader told it to stand: nobody's loyalty to that leader counts (thesis 4.2.3)."""
+    """Whether this election is a leadership transfer, which overrides the leader lease (thesis 4.2.3)."""
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Answers a ``RequestVote``."""
+    """The reply to ``RequestVote``."""
 
     term: Term
-    """The replier's."""
+    """The voter's term."""
     asked: Term
-    """The term of the request: a late answer to an older one is told by it."""
+    """The term of the request, which identifies late replies to earlier requests."""
     granted: bool
     pre: bool = False
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Thesis 3.5; without entries it asks whether ``previous`` is there, and tells the commit index."""
+    """A request to replicate entries (thesis 3.5). If empty, it probes for ``previous`` and sends the commit index."""
 
     term: Term
     previous: EntryId
     entries: tuple[Entry, ...]
     commit: Index
     wants_answer: bool = True
-    """False: it only tells the commit index, to a follower that has, or is being sent, everything before. Unless it
-    lacks that it need not say so: of three messages to each follower for one append, the third costs an answer."""
+    """False for a pure commit notification, which goes to a follower that has been sent all earlier entries.
+
+    The follower then replies only to reject it. Each append costs three messages per follower (entries, acknowledgement
+    and commit notification), and this avoids a fourth.
+    """
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Answers an ``AppendEntries``, once what it tells of is durable."""
+    """The reply to ``AppendEntries``, sent once the acknowledged entries are durable."""
 
     term: Term
     match: Index
-    """The log up to here is the leader's, and durable; when rejected, the ``previous.index`` that was not found."""
+    """The last durable index that matches the leader's log. In a rejection, the unmatched ``previous.index``."""
     rejected: bool = False
     hint: EntryId = NOTHING
-    """When rejected: the newest entry of the follower that the leader may have, too."""
+    """In a rejection, the follower's last entry that may match the leader's log."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """The leader is there. What it tells is known to be in the follower's log."""
+    """The leader's periodic liveness message. ``commit`` never exceeds the follower's match index."""
 
     term: Term
     commit: Index
     round: int
-    """The newest round of reads that waits to hear that this leader still leads (``read_index``)."""
+    """The latest read index round. The reply confirms the sender's leadership for that round (see ``read_index``)."""
     cluster_ms: int = 0
-    """The leader's cluster time: a new leader begins above it (DESIGN: Time)."""
+    """The leader's cluster time. A new leader continues from a higher value (DESIGN: Time)."""
     durable: Index = Index(0)
-    """The newest entry of its own term that is durable on the leader's disk: if an older image of that is put back,
-    this is how it is found out (``rollback_detection``)."""
+    """The leader's last durable index if that entry is from the current term, otherwise 0.
+
+    Followers use it to detect a later rollback of the leader's data directory (see ``rollback_detection``).
+    """
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Answers a ``Heartbeat``; or, with round 0, an ``AppendEntries`` for whose entries there is no room."""
+    """The reply to ``Heartbeat``. With round 0, also the reply to entries dropped because the disk is full."""
 
     term: Term
     round: int
     room: Room = Room.PLENTY
-    """On the replier's disk."""
+    """The follower's disk pressure."""
     wall_ms: int = 0
-    """What its clock shows (``clock_skew``)."""
+    """The follower's wall time, in Unix milliseconds (see ``clock_skew``)."""
 
 
 class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """A snapshot arrived whole, and its checksums are right; it is taken or not (thesis 5.3, without the chunks)."""
+    """A snapshot that has been fully received and verified (thesis 5.3; chunks are handled outside the core)."""
 
     term: Term
     meta: SnapshotMeta
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """Stand for election at once (thesis 3.10)."""
+    """A request to campaign immediately, which completes a leadership transfer (thesis 3.10)."""
 
     term: Term
 
@@ -191,7 +196,7 @@ Message = (
 
 
 class Outgoing(msgspec.Struct, frozen=True):
-    """A message and who gets it."""
+    """A message and its recipient."""
 
     to: NodeId
     message: Message

@@ -1,4 +1,4 @@
-"""What a leader knows of one follower: how far it is, how much is under way to it (thesis 10.2.1; etcd's progress)."""
+"""The leader's replication progress and flow control for one follower (thesis 10.2.1; etcd's ``Progress``)."""
 
 from collections import deque
 from enum import Enum
@@ -8,68 +8,71 @@ from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.raft.messages import EntryId, Room
 
 LONE_BYTES = MIB
-"""A larger message is one large entry, and travels on a stream of its own."""
+"""A message above this size holds a single large entry and is sent on a separate transport stream."""
 LONE_TICKS, BYTES_PER_TICK = 40, 256 * KIB
-"""So long such a one is taken to be under way, and a tick more for so many of its bytes, whatever heartbeats say, which
-overtake it. Connections that break are noticed by themselves; this is for what a peer dropped."""
+"""A large message counts as in flight for a base timeout plus one tick per ``BYTES_PER_TICK`` bytes.
+
+Heartbeat replies say nothing about it, because heartbeats overtake it. The transport reports broken connections, so
+this timeout only covers messages that the peer dropped.
+"""
 
 
 NEVER_HEARD = 1 << 30
-"""Ticks: more than any that pass."""
+"""The initial idle time in ticks, larger than any real value."""
 
 
 class State(Enum):
-    """How entries are sent to a follower."""
+    """The mode in which the leader sends entries to a follower."""
 
     PROBE = "probe"
-    """It is not known where its log parts from ours: one message, then wait for the answer."""
+    """The point at which the logs diverge is unknown. The leader sends one message and waits for the reply."""
     REPLICATE = "replicate"
-    """Pipelined: what was sent is taken to arrive."""
+    """The leader pipelines messages and optimistically assumes that they arrive."""
     SNAPSHOT = "snapshot"
-    """It lacks what the log has no more: nothing is sent until the snapshot is there."""
+    """The follower needs compacted entries. The leader sends no entries until the snapshot transfer ends."""
 
 
 class Progress:
-    """One follower.
+    """The replication state of one follower.
 
-    Invariants (``check``): match < next; in flight only while replicating, in order, all below ``next``, and no more
-    than the window holds.
+    Invariants (see ``check``): match < next. Messages are in flight only in the replicate state; they are ordered, end
+    below ``next`` and fit in the window.
     """
 
     def __init__(self, next_index: Index, max_messages: int, max_bytes: int) -> None:
         self.state = State.PROBE
         self.match = Index(0)
-        """Its log is ours up to here, and durable."""
+        """The last index known to match the leader's log and to be durable on the follower."""
         self.next = next_index
-        """The next entry to be sent."""
+        """The index of the next entry to send."""
         self.commit_sent = Index(0)
-        """The commit index that it was told of."""
+        """The last commit index sent to the follower."""
         self.active = True
-        """Whether it was heard from since the last check of the quorum."""
+        """Whether the follower responded since the last quorum check."""
         self.was_active = True
-        """Whether it was between the last two."""
+        """Whether the follower responded between the last two quorum checks."""
         self.quiet_ticks = NEVER_HEARD
-        """Since it was heard from; the two above begin with the time that it has to answer first."""
+        """Ticks since the last response. Unlike the two flags above, it grants a new follower no grace period."""
         self.room = Room.PLENTY
-        """On its disk, as it said last."""
+        """The disk pressure that the follower last reported."""
         self.probe_sent = False
         self.nudge = False
-        """Whether a message may have been lost: an empty one asks what is there, however full the window is.
+        """Whether to send an empty append, even if the window is full, because a message may have been lost.
 
-        The window stays as it is: it may only be that the follower's disk hangs, and its memory has an end.
+        The window is not reset: the follower's disk may just be stalled, and more entries would fill its memory.
         """
         self._lone_ticks = 0
-        """Until a large message that was sent is taken for lost."""
+        """Ticks until the large message in flight is considered lost."""
         self._match_heard = Index(0)
         self._max_messages = max_messages
         self._max_bytes = max_bytes
         self._inflight: deque[tuple[Index, int]] = deque()
-        """Last index and bytes of each message under way."""
+        """The last index and the size in bytes of each in-flight message."""
         self._inflight_bytes = 0
 
     @property
     def paused(self) -> bool:
-        """Whether entries must wait: for room in the window, for an answer, or for a snapshot."""
+        """Whether sending must wait for space in the window, for the reply to a probe, or for a snapshot."""
         match self.state:
             case State.PROBE:
                 return self.probe_sent
@@ -80,15 +83,15 @@ class Progress:
                 return True
 
     def must_wait_alone(self, size: int) -> bool:
-        """Whether a message of ``size`` bytes may not be sent before what is under way arrived; nothing follows it.
+        """Return whether a message of ``size`` bytes must wait until no other message is in flight.
 
-        A large one travels on a stream of its own. If others overtook it, or it them, the follower would refuse what
-        comes first for want of the entry before, and all would be sent again, the large one, too.
+        A large message uses a separate transport stream, so it could be reordered with other messages. The follower
+        would then reject the first to arrive, and the leader would resend all of them, including the large one.
         """
         return size > LONE_BYTES and bool(self._inflight)
 
     def sent(self, last: Index, size: int, commit: Index) -> None:
-        """A message with entries up to ``last`` (none: one less than ``next``) of ``size`` bytes was sent."""
+        """Record a sent message of ``size`` bytes that ends at ``last`` (``next - 1`` if it has no entries)."""
         self.commit_sent = commit
         self.nudge = False
         if size > LONE_BYTES:
@@ -101,14 +104,14 @@ class Progress:
             self.next = Index(last + 1)
 
     def wait(self) -> None:
-        """There is nothing for it that its disk has room for."""
+        """Pause probing, because the follower has no disk space for the next entry."""
         assert self.state is State.PROBE
         self.probe_sent = True
 
     def tick(self, *, retries: bool) -> None:
-        """Time passed; ``retries``: one whose disk is full is sent the next message, as if the last one was lost.
+        """Advance the timers by one tick. With ``retries``, allow the next probe to a follower whose disk is full.
 
-        Not as soon as it answers: what it refuses would be sent and refused without a pause.
+        Retrying on each reply instead would resend the dropped entries in a busy loop.
         """
         self.quiet_ticks += 1
         self._lone_ticks = max(0, self._lone_ticks - 1)
@@ -116,7 +119,7 @@ class Progress:
             self.probe_sent = False
 
     def acked(self, match: Index) -> bool:
-        """It holds everything up to ``match``; whether that is news. After a probe the rest is sent at full speed."""
+        """Record an acknowledgement up to ``match``, end any probe, and return whether the match index advanced."""
         news = match > self.match
         if news:
             self._lone_ticks = 0
@@ -129,10 +132,14 @@ class Progress:
         return news
 
     def rejected(self, asked: Index, common: Index) -> bool:
-        """It lacks the entry ``asked`` that a message began behind; ``common`` is the newest it may have of ours.
+        """Handle a rejected append by moving ``next`` back.
+
+        Args:
+            asked: The index of the previous entry that the follower did not have.
+            common: The last index at which the two logs may match.
 
         Returns:
-            Whether that is news: a late answer to something sent long ago is not.
+            False if the rejection is stale and was ignored.
         """
         if self.state is State.REPLICATE:
             if asked <= self.match:
@@ -147,11 +154,11 @@ class Progress:
         return True
 
     def heard(self, newest: EntryId, room: Room = Room.PLENTY) -> None:
-        """It answered a heartbeat. If it lacks what it lacked at the one before, something was lost on the way."""
+        """Handle a heartbeat reply. Suspect message loss if a lagging follower made no progress since the last."""
         self.active, self.quiet_ticks = True, 0
         self.room = room
         if room is Room.NONE:
-            # What is under way to it is not taken. Next comes what may be, one message at a time, if there is any.
+            # The follower drops the in-flight entries. Probe with what it can accept, one message at a time.
             self.nudge, self._lone_ticks = False, 0
             if self.state is State.REPLICATE:
                 self.probe(Index(self.match + 1))
@@ -164,30 +171,30 @@ class Progress:
         self._match_heard = self.match
 
     def lost(self) -> None:
-        """What was sent may not have arrived. A probe goes out again when it answers a heartbeat, and not at once."""
+        """Handle a possible message loss. An outstanding probe is repeated only after the next heartbeat reply."""
         self._lone_ticks = 0
         if self.state is State.REPLICATE:
             self.probe(Index(self.match + 1))
 
     def probe(self, next_index: Index) -> None:
-        """Find out where its log parts from ours."""
+        """Enter the probe state, to find the point at which the logs diverge."""
         self._reset(State.PROBE)
         self.next = max(next_index, Index(self.match + 1))
 
     def go_on(self) -> None:
-        """It is known what it has: send all that it lacks; if it has no room, one message after the other."""
+        """Resume from the match index: pipelined, or one message at a time if the follower's disk is full."""
         if self.room is Room.NONE:
             self.probe(Index(self.match + 1))
         else:
             self.replicate()
 
     def replicate(self) -> None:
-        """Send all that it lacks."""
+        """Enter the replicate state, starting after the match index."""
         self._reset(State.REPLICATE)
         self.next = Index(self.match + 1)
 
     def wait_for_snapshot(self) -> None:
-        """Send nothing until a snapshot is there or has failed."""
+        """Enter the snapshot state, which pauses replication until the snapshot transfer succeeds or fails."""
         self._reset(State.SNAPSHOT)
 
     def _reset(self, state: State) -> None:

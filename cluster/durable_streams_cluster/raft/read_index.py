@@ -1,7 +1,7 @@
-"""Linearizable reads without a log entry (thesis 6.4).
+"""The read index protocol: linearizable reads without a log entry (thesis 6.4).
 
-The leader notes its commit index, hears from a majority that it still leads, and the read is answered once so much is
-applied. Reads share rounds; a round rides on heartbeats.
+The leader records its commit index as the read index and confirms its leadership with a round of heartbeats. The read
+is served once that index is applied. Concurrent reads share a round.
 """
 
 from collections import deque
@@ -20,21 +20,21 @@ class ReadContext(NamedTuple):
 
 
 class ReadQueue:
-    """Reads that wait, by round."""
+    """The leader's pending read index requests, grouped by heartbeat round."""
 
     def __init__(self) -> None:
         self.round = 0
-        """The newest round that was begun."""
+        """The number of the latest round."""
         self._fresh: list[ReadContext] = []
         self._rounds: deque[tuple[int, Index, list[ReadContext]]] = deque()
         self._heard: dict[NodeId, int] = {}
 
     def add(self, token: ReadContext) -> None:
-        """A read that waits for a round to begin."""
+        """Queue a read for the next round."""
         self._fresh.append(token)
 
     def begin(self, commit: Index) -> bool:
-        """Begin a round for all that wait, at this commit index; False when nobody waits."""
+        """Start a round for all queued reads at this commit index. Return False if no read is queued."""
         if not self._fresh:
             return False
         self.round += 1
@@ -43,11 +43,11 @@ class ReadQueue:
         return True
 
     def heard(self, node: NodeId, number: int) -> None:
-        """``node`` answered the heartbeat of round ``number``: it knew of no later term then."""
+        """Record that ``node`` replied to the heartbeat of round ``number``, and thus knew of no higher term."""
         self._heard[node] = max(number, self._heard.get(node, 0))
 
     def answered(self, leader: NodeId, voters: Collection[NodeId]) -> list[tuple[ReadContext, Index]]:
-        """The reads whose round a majority has answered, the leader counted, each with its index."""
+        """Remove and return the reads that a majority, including the leader, has confirmed, with their read indexes."""
         found: list[tuple[ReadContext, Index]] = []
         while self._rounds:
             number, index, tokens = self._rounds[0]
@@ -59,7 +59,7 @@ class ReadQueue:
         return found
 
     def drop(self) -> list[ReadContext]:
-        """Forget all; the reads that have no answer now."""
+        """Reset the queue and return all unconfirmed reads."""
         dropped = [token for _, _, tokens in self._rounds for token in tokens] + self._fresh
         self._rounds.clear()
         self._fresh = []

@@ -1,4 +1,7 @@
-"""What the core wants done, as a value: the order of durability is data, so a test can see it."""
+"""The output of the Raft core: ``Ready`` and its events.
+
+The required order of writes and messages is expressed as data, so that tests can check it.
+"""
 
 import msgspec
 
@@ -9,67 +12,65 @@ from durable_streams_cluster.raft.read_index import ReadContext
 
 
 class BecameLeader(msgspec.Struct, frozen=True):
-    """This node leads from ``term`` on."""
+    """This node became the leader of ``term``."""
 
     node: NodeId
     term: Term
 
 
 class LeaderChanged(msgspec.Struct, frozen=True):
-    """Another node leads, or nobody that is known."""
+    """The known leader changed. ``leader`` is None if there is no known leader."""
 
     leader: NodeId | None
     term: Term
 
 
 class SteppedDown(msgspec.Struct, frozen=True):
-    """This node led in ``term``, and does not any more."""
+    """This node stopped being the leader of ``term``."""
 
     term: Term
     reason: str
 
 
 class Truncated(msgspec.Struct, frozen=True):
-    """Entries from ``index`` on were never committed, and another leader's took their place."""
+    """The uncommitted entries from ``index`` onward were replaced by those of another leader."""
 
     index: Index
 
 
 class SnapshotNeeded(msgspec.Struct, frozen=True):
-    """``node`` lacks entries that the log has no more; ``RaftCore.snapshot_sent`` tells how sending one ended."""
+    """``node`` needs compacted entries. The caller sends a snapshot and then calls ``RaftCore.snapshot_sent``."""
 
     node: NodeId
 
 
 class MembershipChanged(msgspec.Struct, frozen=True):
-    """This is in force from now on: an entry with it came into the log, or went."""
+    """The effective membership changed, because a membership entry was appended, truncated or restored."""
 
     membership: Membership
-
-    def __str__(self) -> str:
-        learners = f", and {', '.join(self.membership.learners)} learning" if self.membership.learners else ""
-        return f"members are {', '.join(self.membership.voters)}{learners}"
 
 
 Event = BecameLeader | LeaderChanged | SteppedDown | Truncated | SnapshotNeeded | MembershipChanged
 
 
 class Ready(msgspec.Struct, frozen=True):
-    """One hand-over.
+    """A batch of work for the caller: state to persist, messages to send, entries to apply and reads to serve.
 
-    What the caller owes, in this order:
+    The caller must process it in this order:
 
-    1. Put ``hard_state``, ``snapshot`` and ``entries`` into one write batch, in this order. A snapshot replaces the
-       state and the whole log. The first of the entries may have an index that is in the log already: it and all
-       behind it are replaced, though the entries may be fewer.
-    2. Send ``send_now`` at any time: a leader's entries race its own disk (thesis 10.2.1).
-    3. Once that batch is durable, call ``RaftCore.persisted(number)``, and only then send ``send_once_durable``.
-    4. Apply ``committed`` in order, then call ``RaftCore.applied(index)``.
-    5. Answer ``reads`` when everything up to their index is applied and visible; ``failed_reads`` have no answer here.
+    1. Add ``hard_state``, ``snapshot`` and ``entries`` to one write batch, in that order. A snapshot replaces the state
+       machine and the whole log. If the index of the first entry is already in the log, the log is truncated from that
+       index, even if it becomes shorter as a result.
+    2. Send ``send_now`` at any time. The leader replicates in parallel with its own disk write (thesis 10.2.1).
+    3. When the batch is durable, call ``RaftCore.persisted`` with the sequence number, and only then send
+       ``send_once_durable``.
+    4. Apply ``committed`` in order, then call ``RaftCore.applied``.
+    5. Serve each of ``reads`` once its index is applied and visible. This node cannot serve ``failed_reads``.
 
-    A second ``ready()`` before ``persisted`` is fine: writes are pipelined, and "number n is durable" means that all
-    up to n are. The number names the hand-over, not an entry: an entry's (term, index) can be overwritten and restored
-    while an older write is still under way, and its completion would then be taken for the newer one's (ABA).
+    Writes are pipelined: the caller may request the next ``Ready`` before calling ``persisted``, and reporting one
+    sequence number as durable covers all lower ones. Completions are identified by sequence number rather than by
+    (term, index) to avoid an ABA problem. An entry can be overwritten and restored while an older write of it is in
+    flight, and that write's completion would be mistaken for the newer one's.
     """
 
     number: int
@@ -86,5 +87,5 @@ class Ready(msgspec.Struct, frozen=True):
 
     @property
     def must_sync(self) -> bool:
-        """Whether something is put into the batch that must be durable."""
+        """Whether the write batch contains anything that must be fsynced."""
         return self.hard_state is not None or self.snapshot is not None or bool(self.entries)

@@ -1,19 +1,23 @@
-"""Whether a directory has forgotten what it once showed: an old image of it was put back (DESIGN: Identity).
+"""Detection of stale data directories, which were rolled back to an older copy (DESIGN: Identity).
 
-Its member would vote again where it has voted, and acknowledge what another quorum counts on it to have. So each node
-remembers of each other member what that *showed*: what was on its disk, durably, when it said so (thesis 3.3). And it
-asks, once for each life of a process, with what that began. A lawful life has all that any earlier one showed.
+A member with a stale data directory could vote twice in one term, and could lack entries that a quorum relies on it to
+have. Each node therefore keeps a *durable watermark* for every peer: the highest state that the peer's messages prove
+to have been on its disk (thesis 3.3). Once per process run of the peer, the node compares the peer's startup state with
+that watermark. A valid run never starts below the watermark of an earlier run.
 
-What counts as shown: a term, and an entry of that very term. A member leaves a term for a later one only, and while it
-is in one, its log is cut by no other leader. So a life that begins in the term that was shown has the entry that was
-shown, and one that begins in an older term has forgotten. Nothing is said of a life that begins in a later term:
+A watermark consists of a term and the index of an entry of that same term. A member's term only increases, and no other
+leader truncates its log while it stays in one term. A run that starts in the watermark's term must therefore have the
+watermark's entry, and a run that starts in an older term is stale. Nothing can be concluded about a run that starts in
+a later term, as this example shows (entries are written term/index):
 
-    Of five, n3 acknowledges 1/5, 1/6 and 1/7 to n1, and nobody else does; then n1 is cut off. n2 leads in term 2, its
-    log ends with 1/4 and 2/5, and so does n3's, for n2 has it cut. Killed and started again, n3 begins in term 2 with
-    entry 5, and less than it acknowledged to n1. That is lawful, and n1, which has slept since, must not object.
+    In a group of five, only n3 acknowledges 1/5, 1/6 and 1/7 to n1, and then n1 is partitioned. n2 becomes the leader
+    of term 2 with a log that ends in 1/4 and 2/5, and truncates the log of n3 to match. n3 then restarts in term 2
+    with last index 5, which is less than it acknowledged to n1. This run is valid, and n1, which has been paused
+    meanwhile, must not reject it.
 
-What is acknowledged in a term is told from the term's own entries alone. That is enough: by counting, a leader commits
-no others (thesis 3.6.2), and its first one comes before anything that a client is told.
+Only acknowledgements of entries from the current term raise the watermark's index. This is sufficient, because a leader
+commits only such entries by counting replicas (thesis 3.6.2), and the first of them precedes every write that it
+acknowledges to a client.
 """
 
 from typing import NamedTuple
@@ -33,40 +37,40 @@ from durable_streams_cluster.raft.messages import (
 )
 
 MAX_LIVES = 64
-"""Of one member, whose verdict is remembered: so many processes of it are not alive together."""
+"""The number of runs per member whose verdict is cached. Far fewer processes of one member are alive at once."""
 MAX_REMEMBERED = 64
-"""Members; more than there ever are at once."""
+"""The number of members tracked, which exceeds the size of any group."""
 
 
 class Begun(msgspec.Struct, frozen=True):
-    """With what a life of a replica began: as its disk had it, before anything else was heard or done."""
+    """The term and last entry that a replica loaded from disk at startup, before it processed any message."""
 
     life: int
-    """Names it: no other life has it."""
+    """The unique ID of this process run."""
     term: Term
     last: EntryId
 
 
 class Shown(NamedTuple):
-    """What a disk held when its member spoke. Of two, the larger one holds more."""
+    """State that is known to have been durable on a member's disk. A greater tuple means more state."""
 
     term: Term = Term(0)
     entry: Index = Index(0)
-    """An entry of this very term; 0: none is known of."""
+    """The index of an entry of ``term``, or 0 if none is known."""
 
 
 NOTHING_SHOWN = Shown()
 
 
 def shown_by(message: Message, *, own_entry: bool) -> Shown:
-    """What a message tells of its sender's disk.
+    """Return the state that a message proves to be durable on its sender's disk.
 
-    Not all do. A heartbeat is answered at once, and so is who only asks for votes: with a term, perhaps, that a power
-    cut takes back. A life after that begins with less than was said, and is lawful.
+    Some messages prove nothing. Heartbeat replies and pre-vote replies are sent without waiting for the disk, so a
+    power loss may revert their term. The next run then starts with a lower term and is still valid.
 
     Args:
-        message: As it came.
-        own_entry: Whether an entry that it acknowledges is known to be of the message's term.
+        message: The received message.
+        own_entry: Whether the entry that the message acknowledges is known to be from the message's term.
     """
     match message:
         case AppendReply(term, match, rejected):
@@ -80,7 +84,7 @@ def shown_by(message: Message, *, own_entry: bool) -> Shown:
 
 
 def has_forgotten(begun: Begun, shown: Shown) -> bool:
-    """Whether a life began with less than an earlier one of the same directory showed."""
+    """Return whether a run started below the watermark of an earlier run on the same data directory."""
     return (begun.term, begun.last.index if begun.last.term == begun.term else 0) < shown
 
 
@@ -89,19 +93,23 @@ class _Remembered:
         self.incarnation = incarnation
         self.shown = NOTHING_SHOWN
         self.verdicts: dict[int, str | None] = {}
-        """By life. Given once, before a word of that life was heard: what a life shows is never held against it."""
+        """The verdict for each run ID.
+
+        It is computed once, before any message of that run is processed, so a run is never compared with its own
+        messages.
+        """
 
 
 class Lives:
-    """Of all other members, as far as this node has spoken with them since it was started."""
+    """Tracks the durable watermarks of all peers that this node has connected with since it started."""
 
     def __init__(self) -> None:
         self._known: dict[NodeId, _Remembered] = {}
 
     def objection(self, node: NodeId, incarnation: int, begun: Begun) -> str | None:
-        """Why this life of ``node`` is not to be heard, for people; None when it may be.
+        """Return an error message if this run of ``node`` has a stale data directory, otherwise None.
 
-        To be asked whenever a connection is made, and before anything of that life is given to the core.
+        Call this for every new connection, before passing any of its messages to the core.
         """
         known = self._known.get(node)
         if known is None or known.incarnation != incarnation:
@@ -116,7 +124,7 @@ class Lives:
         return known.verdicts[begun.life]
 
     def heard(self, node: NodeId, message: Message, *, own_entry: bool) -> None:
-        """A message of ``node`` came; see ``shown_by``. Of one that nobody asked about nothing is remembered."""
+        """Update the watermark of ``node`` from a message. Peers that were never checked are ignored."""
         known = self._known.get(node)
         if known is not None:
             known.shown = max(known.shown, shown_by(message, own_entry=own_entry))
@@ -125,8 +133,8 @@ class Lives:
 def _verdict(node: NodeId, begun: Begun, shown: Shown) -> str | None:
     if not has_forgotten(begun, shown):
         return None
-    entry = f" and its entry {shown.entry}" if shown.entry else ""
+    entry = f" and durable index {shown.entry}" if shown.entry else ""
     return (
-        f"the data directory of {node} is an older image of itself: it had term {shown.term}{entry}, and has begun "
-        f"with term {begun.term} and entry {begun.last.index} of term {begun.last.term}"
+        f"the data directory of {node} was rolled back to an older copy: it had reached term {shown.term}{entry}, "
+        f"but started with term {begun.term} and last index {begun.last.index} (from term {begun.last.term})"
     )

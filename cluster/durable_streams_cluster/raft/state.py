@@ -1,4 +1,4 @@
-"""What one member of a group knows, and the changes of role that more than one role makes."""
+"""The mutable state of one member, and the transitions that several roles share."""
 
 from collections.abc import Callable, Iterable
 from enum import Enum
@@ -17,7 +17,7 @@ from durable_streams_cluster.raft.ready import Event, LeaderChanged, MembershipC
 
 
 class Role(Enum):
-    """Thesis 3.3, and 9.6 for the second."""
+    """A member's role (thesis 3.3; thesis 9.6 for the pre-candidate)."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -26,32 +26,34 @@ class Role(Enum):
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """Times in ticks, whose length is the caller's; sizes in bytes."""
+    """Timeouts and size limits of the core. Times are in ticks, whose duration the caller defines."""
 
     heartbeat_ticks: int = 3
     election_ticks: int = 30
-    """Without a word from the leader for so long, and up to as long again by chance, a follower stands."""
+    """Minimum election timeout. The actual timeout is randomized between this value and twice this value."""
     stall_ticks: int = 60
-    """A leader whose disk has not finished a write for so long gives up its lead."""
+    """A leader steps down if a disk write takes this long."""
     message_bytes: int = MAX_ENTRY_BYTES
-    """Entries in one message; a larger one travels alone."""
+    """Maximum size of the entries in one message. A larger entry is sent alone."""
     window_messages: int = 64
     window_bytes: int = 6 * MIB
-    """Under way to one follower, at most; the last message may go beyond. A connection keeps 8 MiB for it: with more
-    under way than that, half of all was dropped, and sent again."""
+    """Maximum bytes in flight to one follower; the last message may exceed it.
+
+    A connection buffers 8 MiB. With a window larger than that, half of all messages were dropped and resent.
+    """
     apply_bytes: int = 4 * MIB
-    """Committed entries handed out at once."""
+    """Maximum size of the committed entries in one ``Ready``."""
     backlog_bytes: int = 32 * MIB
-    """While more of them wait to be applied, a follower takes no others: they are held in memory."""
+    """A follower drops new entries while more committed bytes than this wait in memory to be applied."""
     cache_bytes: int = 4 * MIB
-    """Applied entries kept in memory for followers that are a little late."""
+    """Size of the cache of applied entries, which serves followers that lag slightly."""
 
     def __post_init__(self) -> None:
-        assert 0 < self.heartbeat_ticks * 3 <= self.election_ticks, "two heartbeats may be lost"
+        assert 0 < self.heartbeat_ticks * 3 <= self.election_ticks, "election timeout must tolerate two lost heartbeats"
 
 
 class RaftState:
-    """See the package. ``random`` gives a number below its argument."""
+    """The state that the role modules operate on. ``random(n)`` returns an integer in ``[0, n)``."""
 
     def __init__(
         self,
@@ -65,9 +67,9 @@ class RaftState:
         self.node, self._incarnation = own
         self.memberships = Memberships(membership)
         self.voters: tuple[NodeId, ...]
-        """Who counts for a quorum."""
+        """The voters of the effective membership."""
         self.peers: tuple[NodeId, ...]
-        """The other members, learners among them."""
+        """All other members, including learners."""
         self.hard_state = hard_state
         self.log = log
         self.settings = settings
@@ -75,29 +77,29 @@ class RaftState:
         self.role = Role.FOLLOWER
         self.leader: NodeId | None = None
         self._led_in = Term(0)
-        """The term in which ``leader`` leads: the same node may lead anew."""
+        """The term of ``leader``, tracked because the same node can be elected again in a later term."""
         self.elapsed = 0
-        """Ticks since the leader was heard from, an election began, or a leader counted its quorum."""
+        """Ticks since the last message from the leader, the start of an election, or the leader's last quorum check."""
         self.timeout = self.new_timeout()
         self.votes: dict[NodeId, bool] = {}
         self.room = Room.PLENTY
-        """On this node's disk, as the caller says."""
+        """This node's disk pressure, set by the caller."""
         self.doubted = False
-        """The connection to the leader broke, and nothing was heard from it since."""
-        # A leader's.
+        """Whether the connection to the leader broke and the leader has sent nothing since."""
+        # Leader state.
         self.progress: dict[NodeId, Progress] = {}
         self.reads = ReadQueue()
         self.first_of_term = Index(0)
-        """The first entry of the leader's own term."""
+        """The index of the leader's first entry in its term."""
         self.heartbeat_elapsed = 0
         self.transferee: NodeId | None = None
         self.transfer_elapsed = 0
         self.leader_has = Index(0)
-        """So far the leader's log had come, as it said last."""
+        """The leader's last durable index, according to its latest heartbeat."""
         self.cluster_ms = 0
-        """The newest cluster time that is known: a leader's caller sets it, heartbeats carry it."""
+        """The highest known cluster time. The caller sets it on the leader, and heartbeats carry it to followers."""
         self.clocks = Clocks(self.node)
-        # What the next hand-over takes.
+        # Output for the next Ready.
         self.send_now: list[Outgoing] = []
         self.send_once_durable: list[Outgoing] = []
         self.events: list[Event] = []
@@ -112,61 +114,62 @@ class RaftState:
 
     @property
     def membership(self) -> Membership:
-        """What is in force."""
+        """The effective membership."""
         return self.memberships.newest
 
     @property
     def other_voters(self) -> tuple[NodeId, ...]:
-        """Who else counts."""
+        """The voters other than this node."""
         return tuple(voter for voter in self.voters if voter != self.node)
 
     @property
     def may_stand(self) -> bool:
-        """Whether this node may call an election: a voter may, and one whose removal is not known to be committed.
+        """Whether this node may campaign: it is a voter, or its removal is not known to be committed.
 
-        Without the latter (thesis 4.2.2): the leader of two, n2, removes itself, and ends before n1 has the entry. Then
-        n1 needs the vote of n2, whose log is newer; and n2, which alone could lead, counts itself out.
+        The second case prevents a deadlock (thesis 4.2.2). Suppose that n2, the leader of two, removes itself and
+        crashes before n1 has the entry. n1 cannot win the vote of n2, whose log is newer, so only n2 can be elected.
         """
         return self._counts_in(self.membership) or self._counts_in(self.memberships.at(self.log.committed))
 
     @property
     def alone(self) -> bool:
-        """Whether this node is a majority by itself."""
+        """Whether this node is the only voter."""
         return self.voters == (self.node,) and self._counts_in(self.membership)
 
     def _counts_in(self, membership: Membership) -> bool:
-        """Whether a voter has this node's name, and its data directory.
+        """Return whether the membership has a voter with this node's name and instance ID.
 
-        Without the latter: n1 begins a cluster, others join, its disk is wiped and it joins anew. On its way through
-        the log it comes to the membership with which n1 was alone, and leads at once, by its own vote.
+        The name alone is not enough. Suppose that n1 bootstraps a cluster, others join, and n1 is wiped and rejoins.
+        While it replays the log, it would reach the membership in which n1 was the only voter, and elect itself.
         """
         own = membership.member(self.node)
         return own is not None and own.voter and own.incarnation in (0, self._incarnation)
 
     @property
     def hears_leader(self) -> bool:
-        """Whether there is a leader, as of the shortest time in which anybody could think otherwise."""
+        """Whether this node is the leader, or had contact with one within the minimum election timeout."""
         if self.leader is None or self.role is Role.LEADER:
             return self.leader is not None
         return self.elapsed < self.settings.election_ticks and not self.doubted
 
     def send(self, to: NodeId, message: Message) -> None:
-        """Send at any time: nothing that is not durable yet is told."""
+        """Queue a message that does not depend on pending writes."""
         self.send_now.append(Outgoing(to, message))
 
     def send_durable(self, to: NodeId, message: Message) -> None:
-        """Send once everything that was changed up to now is durable."""
+        """Queue a message to be sent once all state changes so far are durable."""
         self.send_once_durable.append(Outgoing(to, message))
 
     def new_timeout(self) -> int:
-        """Ticks of the next election timeout: by chance, so that two seldom stand at once (thesis 3.4)."""
+        """Return a randomized election timeout in ticks, which makes split votes rare (thesis 3.4)."""
         return self.settings.election_ticks + self._random(self.settings.election_ticks)
 
     def doubt_leader(self) -> None:
-        """The connection to the leader broke. One that lives is heard again with its next heartbeat.
+        """Shorten the election timeout because the connection to the leader broke.
 
-        If not, this node asks around without waiting for the whole timeout, and says "yes" to who asks: the process is
-        gone. Only a majority that has lost its connections, too, elects another; who is cut off alone asks in vain.
+        A live leader clears the suspicion with its next heartbeat. Otherwise, its process is probably gone, so this
+        node starts a pre-vote early and grants those of others. A new leader is elected only if a majority has lost its
+        connections too; a single partitioned node fails the pre-vote.
         """
         if self.role is Role.FOLLOWER and self.leader is not None and not self.doubted:
             self.doubted = True
@@ -174,7 +177,7 @@ class RaftState:
             self.timeout = min(self.timeout, self.elapsed + self.settings.heartbeat_ticks + 1 + spread)
 
     def hear_leader(self) -> None:
-        """A sign of life."""
+        """Reset the election timer after a message from the leader."""
         self.elapsed = 0
         if self.doubted:
             self.doubted = False
@@ -183,18 +186,18 @@ class RaftState:
     # ---------------------------------------------------------------------------------------------------- membership
 
     def note_memberships(self, entries: Iterable[Entry]) -> None:
-        """These are in the log now; perhaps they were before."""
+        """Adopt the memberships in entries that are now in the log. Entries that were seen before are skipped."""
         if self._read(entries):
             self._change_members()
 
     def forget_memberships(self, cut: Index) -> None:
-        """The entries from ``cut`` on are gone, and with them what they said (thesis 4.1)."""
+        """Roll back the memberships in the entries truncated from ``cut`` onward (thesis 4.1)."""
         if self.memberships.newest_index >= cut:
             self.memberships.truncate(cut)
             self._change_members()
 
     def restore_membership(self, membership: Membership) -> None:
-        """A snapshot brought it."""
+        """Adopt the membership of a snapshot."""
         self.memberships.restore(membership)
         self._change_members()
 
@@ -218,7 +221,7 @@ class RaftState:
     # ---------------------------------------------------------------------------------------------------------- roles
 
     def become_follower(self, term: Term, leader: NodeId | None, reason: str) -> None:
-        """Follow in ``term``, under ``leader`` if it is known."""
+        """Become a follower in ``term``. ``reason`` is reported if this node steps down as leader."""
         assert term >= self.term
         if self.role is Role.LEADER:
             self.events.append(SteppedDown(self.term, reason))
@@ -235,7 +238,7 @@ class RaftState:
         self.know_leader(leader)
 
     def know_leader(self, leader: NodeId | None) -> None:
-        """``leader`` leads in this term, or nobody that is known."""
+        """Record the leader of the current term, or None if it is unknown, and emit an event if it changed."""
         self.doubted = self.doubted and leader == self.leader
         if leader != self.leader or (leader is not None and self._led_in != self.term):
             self.leader, self._led_in = leader, self.term

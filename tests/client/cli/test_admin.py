@@ -158,8 +158,8 @@ def test_without_a_leader_it_asks_again(monkeypatch: pytest.MonkeyPatch, capsys:
     ("reply", "expected"),
     [
         (
-            MemberChangeResponse(result=MemberChangeResponse.REJECTED, message="it is the last voter"),
-            "error: it is the last voter\n",
+            MemberChangeResponse(result=MemberChangeResponse.REJECTED, message="the last voter cannot be removed"),
+            "error: the last voter cannot be removed\n",
         ),
         (
             MemberChangeResponse(result=MemberChangeResponse.UNKNOWN, message="timed out"),

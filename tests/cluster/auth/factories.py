@@ -1,4 +1,4 @@
-"""Tokens, and a file that believes them."""
+"""Test keys, token factories and an auth file that trusts the tokens."""
 
 import asyncio
 import functools
@@ -47,7 +47,7 @@ allow = ["append:jobs/"]
 
 
 def looped(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """A test that is a coroutine, on a loop of its own."""
+    """Run an async test in its own event loop."""
 
     @functools.wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:
@@ -57,7 +57,7 @@ def looped(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None
 
 
 def jwks(**keys: Any) -> str:
-    """A set with the public halves of these, by their ids."""
+    """Return a JWK set of the public keys. The keyword names are the key IDs."""
     makers: dict[type, Any] = {
         rsa.RSAPrivateKey: RSAAlgorithm,
         ec.EllipticCurvePrivateKey: ECAlgorithm,
@@ -71,12 +71,12 @@ def jwks(**keys: Any) -> str:
 
 
 def minted(scope: str, key: str = SIGNING, **claims: Any) -> str:
-    """A token of our own; a claim that is None is left out."""
+    """Return a token of the built-in issuer. Claims set to None are omitted."""
     return _signed({"iss": "durable-streams", "scope": scope, "exp": NOW_S + 60, **claims}, key, "HS256")
 
 
 def issued(key: Any = RSA, algorithm: str = "RS256", kid: str | None = "rsa", **claims: Any) -> str:
-    """A token of the issuer's; a claim that is None is left out."""
+    """Return a token of the external issuer. Claims set to None are omitted."""
     said = {"iss": ISSUER, "aud": AUDIENCE, "sub": "ann", "exp": NOW_S + 60, **claims}
     return _signed(said, key, algorithm, None if kid is None else {"kid": kid})
 

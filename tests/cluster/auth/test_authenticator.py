@@ -1,4 +1,4 @@
-"""Who is known, for how long, and what a change of the policy or of keys makes of them."""
+"""Tests for authentication, principal expiry, and changes of the policy or of issuer keys."""
 
 import asyncio
 
@@ -38,7 +38,7 @@ class World:
         for _ in range(9):
             await asyncio.sleep(0)
         if not self.jwks:
-            raise OSError("it is down")
+            raise OSError("issuer is down")
         return self.jwks.encode()
 
 
@@ -65,16 +65,16 @@ async def test_each_way_to_say_who_one_is() -> None:
 @looped
 async def test_who_shows_nothing_is_told_to_and_who_may_not_is_told_what_it_takes() -> None:
     world = World()
-    with pytest.raises(Unauthenticated, match="a token that allows read:a%20b; none was sent") as nobody:
+    with pytest.raises(Unauthenticated, match=r"no token was sent; required scope: read:a%20b$") as nobody:
         (await world.guard.identify(Shown())).check("read", "a b")
     assert not nobody.value.shown
-    with pytest.raises(Forbidden, match="a token that allows list:\\*") as forbidden:
+    with pytest.raises(Forbidden, match="lacks the required scope: list:\\*") as forbidden:
         (await world.guard.identify(Shown(FIXED))).check_list("")
     assert forbidden.value.needed == "list:*"
-    with pytest.raises(Unauthenticated, match="issuer is not believed") as wrong:
+    with pytest.raises(Unauthenticated, match="issuer is not trusted") as wrong:
         await world.guard.identify(Shown(minted("read:a", iss="x")))
     assert wrong.value.shown
-    with pytest.raises(Unauthenticated, match="none was sent"):
+    with pytest.raises(Unauthenticated, match="no token was sent"):
         await World("").guard.identify(Shown())
 
 
@@ -110,7 +110,7 @@ async def test_a_change_while_an_issuer_is_asked_for_its_keys() -> None:
         await asyncio.sleep(0)
     assert world.asked
     world.guard.adopt(parse(""))
-    with pytest.raises(Unauthenticated, match="issuer is not believed"):
+    with pytest.raises(Unauthenticated, match="issuer is not trusted"):
         await identifying
 
 
@@ -120,15 +120,15 @@ async def test_a_new_key_is_asked_for_when_a_token_names_it_and_not_for_every_su
     await world.guard.identify(Shown(issued()))
     world.jwks = jwks(new=EC)
     new = Shown(issued(EC, "ES256", "new"))
-    with pytest.raises(Unauthenticated, match="a key that its issuer does not have"):
-        await world.guard.identify(new)  # It was asked a moment ago.
+    with pytest.raises(Unauthenticated, match="not in the issuer's JWKS"):
+        await world.guard.identify(new)  # The last fetch was too recent.
     world.clock.now_ms += AGAIN_MS
     both = await asyncio.gather(world.guard.identify(new), world.guard.identify(Shown(issued(EC, "ES256", "new", a=1))))
     assert len(both) == 2
-    assert len(world.asked) == 2, "together"
+    assert len(world.asked) == 2, "concurrent requests share one fetch"
     for _ in range(100):
         with pytest.raises(Unauthenticated):
-            await world.guard.identify(Shown(issued(kid="strange")))
+            await world.guard.identify(Shown(issued(kid="unknown")))
     assert len(world.asked) == 2
 
 
@@ -136,15 +136,15 @@ async def test_a_new_key_is_asked_for_when_a_token_names_it_and_not_for_every_su
 async def test_an_issuer_that_cannot_be_asked() -> None:
     world = World()
     world.jwks = ""
-    with pytest.raises(Unavailable, match=r"the keys of https://login.test/ cannot be had"):
+    with pytest.raises(Unavailable, match=r"failed to load the JWKS of issuer 'https://login.test/'"):
         await world.guard.identify(Shown(issued()))
-    assert world.keys.problems == {"keys.json": "it is down"}
+    assert world.keys.problems == {"keys.json": "issuer is down"}
     world.jwks = jwks(rsa=RSA)
     world.clock.now_ms += AGAIN_MS
     await world.guard.identify(Shown(issued()))
     world.jwks = ""
     world.clock.now_ms += FRESH_MS
-    await world.guard.identify(Shown(issued(exp=NOW_S + 9999)))  # What was known goes on to count.
+    await world.guard.identify(Shown(issued(exp=NOW_S + 9999)))  # The cached keys stay valid.
 
 
 @looped
@@ -178,7 +178,7 @@ async def test_whoever_comes_with_another_token_has_used_what_they_used() -> Non
 
 @looped
 async def test_a_look_finds_what_a_request_had_read_again() -> None:
-    """A token names the new key before anybody looks. Who came with the old one was believed until the next change."""
+    """Regression: if a request fetched the new keys before the poll, principals of the old key stayed valid."""
     world = World()
     (issuer,) = (each for each in parse(POLICY).issuers.values() if each.jwks)
     await world.guard.identify(Shown(issued()))
@@ -191,7 +191,7 @@ async def test_a_look_finds_what_a_request_had_read_again() -> None:
 
 @looped
 async def test_keys_that_were_read_first_do_not_take_the_place_of_newer_ones() -> None:
-    """A read that was under way as they changed came back last: for a second the new key was not known any more."""
+    """Regression: a load that started before a key rotation finished last and briefly removed the new key."""
     world = World()
     (issuer,) = (each for each in parse(POLICY).issuers.values() if each.jwks)
     held, reads = asyncio.Event(), list[str]()

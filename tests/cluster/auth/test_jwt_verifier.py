@@ -1,4 +1,4 @@
-"""Tokens that are believed, and those that only look as if they should be (RFC 8725)."""
+"""Tests for JWT verification, including the attacks described in RFC 8725."""
 
 import base64
 import hashlib
@@ -23,7 +23,7 @@ KEYS = read_keys(jwks(rsa=RSA, ec=EC, ed=ED), ISSUERS[ISSUER].algorithms)
 def judge(token: str, now_s: float = NOW_S) -> Believed:
     name = issuer_of(token)
     if name not in ISSUERS:
-        raise Rejected(f"not known: {name}")
+        raise Rejected(f"unknown issuer: {name}")
     return verify(token, ISSUERS[name], KEYS, int(1000 * now_s))
 
 
@@ -33,7 +33,7 @@ def part(said: Any) -> str:
 
 
 def by_hand(header: dict[str, Any], claims: dict[str, Any], key: bytes = SIGNING.encode()) -> str:
-    """Signed with HMAC, whatever the header says."""
+    """Return a token signed with HMAC-SHA256, regardless of the algorithm in the header."""
     signed = f"{part(header)}.{part(claims)}"
     return f"{signed}.{part(hmac.digest(key, signed.encode(), hashlib.sha256))}"
 
@@ -41,7 +41,7 @@ def by_hand(header: dict[str, Any], claims: dict[str, Any], key: bytes = SIGNING
 def test_our_own() -> None:
     believed = judge(minted("read:chats/42 append:log openid", sub="ann"))
     assert believed.subject == "ann"
-    assert believed.grants.texts == ("read:chats/42", "append:log"), "words of others grant nothing"
+    assert believed.grants.texts == ("read:chats/42", "append:log"), "scopes of other services are ignored"
     assert believed.until_ms == 1000 * (NOW_S + 70)
 
 
@@ -49,7 +49,7 @@ def test_our_own() -> None:
 def test_another_issuers(key: Any, algorithm: str, kid: str) -> None:
     believed = judge(issued(key, algorithm, kid, streams=["read:news", 7]))
     assert believed.grants.texts == ("all:users/ann/", "read:news")
-    assert judge(issued(key, algorithm, None)).grants.texts == ("all:users/ann/",), "without a key id, all are tried"
+    assert judge(issued(key, algorithm, None)).grants.texts == ("all:users/ann/",), "without kid, all keys are tried"
 
 
 CLAIMS = {"iss": OWN_ISSUER, "scope": "all:*", "exp": NOW_S + 60}
@@ -58,47 +58,47 @@ STRANGER = rsa.generate_private_key(65537, 2048)
 
 
 @pytest.mark.parametrize(
-    ("token", "why"),
+    ("token", "message"),
     [
-        ("", "not a token"),
-        ("a.b", "not a token"),
-        ("a.b.c", "not a token"),
+        ("", "malformed token"),
+        ("a.b", "malformed token"),
+        ("a.b.c", "malformed token"),
         (9000 * "a", "longer than 8192 bytes"),
         (minted("all:*", exp=NOW_S - 11), "has expired"),
-        (minted("all:*", exp=None), "says not when it ends"),
-        (minted("all:*", exp="soon"), "says not when it ends"),
-        (by_hand({"alg": "HS256"}, {**CLAIMS, "exp": True}), "says not when it ends"),
-        (by_hand({"alg": "HS256"}, {**CLAIMS, "exp": 10**400}), "says not when it ends"),
+        (minted("all:*", exp=None), "no valid expiration time"),
+        (minted("all:*", exp="soon"), "no valid expiration time"),
+        (by_hand({"alg": "HS256"}, {**CLAIMS, "exp": True}), "no valid expiration time"),
+        (by_hand({"alg": "HS256"}, {**CLAIMS, "exp": 10**400}), "no valid expiration time"),
         (minted("all:*", nbf=NOW_S + 11), "not valid yet"),
-        (minted("all:*", key="another key, of somebody else, which is long"), "signature is wrong"),
-        (minted("all:*") + "xx", "not a token|signature is wrong"),
-        (minted("all:*", iss="https://elsewhere.test/"), "not known"),
-        (minted("all:*", iss=None), "not known"),
-        (issued(aud="another"), "for somebody else"),
-        (issued(aud=None), "for somebody else"),
-        (issued(STRANGER), "signature is wrong"),
-        (issued(sub="ann/../bob"), "no part of a path"),
-        (issued(sub=".."), "no part of a path"),
-        (issued(sub=None), "no part of a path"),
-        # No signature, in all ways of writing it.
+        (minted("all:*", key="an untrusted signing key of sufficient length"), "signature is invalid"),
+        (minted("all:*") + "xx", "malformed token|signature is invalid"),
+        (minted("all:*", iss="https://elsewhere.test/"), "unknown issuer"),
+        (minted("all:*", iss=None), "unknown issuer"),
+        (issued(aud="another"), "audience"),
+        (issued(aud=None), "audience"),
+        (issued(STRANGER), "signature is invalid"),
+        (issued(sub="ann/../bob"), "not a valid path segment"),
+        (issued(sub=".."), "not a valid path segment"),
+        (issued(sub=None), "not a valid path segment"),
+        # Unsigned tokens, with each spelling of the "none" algorithm.
         (f"{part({'alg': 'none'})}.{part(CLAIMS)}.", "signed with HS256"),
         (f"{part({'alg': 'None'})}.{part(CLAIMS)}.", "signed with HS256"),
         (f"{part({'alg': ''})}.{part(CLAIMS)}.", "signed with HS256"),
         (f"{part({})}.{part(CLAIMS)}.", "signed with HS256"),
-        # The public key as a secret.
+        # Algorithm confusion: the public key used as an HMAC secret.
         (by_hand({"alg": "HS256", "kid": "rsa"}, {**CLAIMS, "iss": ISSUER}, PUBLIC), "signed with RS256 or"),
         (by_hand({"alg": "RS256", "kid": "rsa"}, {**CLAIMS, "iss": ISSUER, "aud": "streams"}, PUBLIC), "signature"),
-        # A key for another algorithm than it is for.
-        (by_hand({"alg": "ES256", "kid": "rsa"}, {**CLAIMS, "iss": ISSUER}), "does not have"),
-        # A key that comes along.
+        # A key used with the wrong algorithm.
+        (by_hand({"alg": "ES256", "kid": "rsa"}, {**CLAIMS, "iss": ISSUER}), "not in the issuer's JWKS"),
+        # A key supplied by the token itself.
         (by_hand({"alg": "HS256", "jwk": {"kty": "oct", "k": part(b"k" * 32)}}, CLAIMS, b"k" * 32), "signature"),
         (by_hand({"alg": "HS256", "jku": "https://evil.test/"}, CLAIMS, b"k" * 32), "signature"),
-        (by_hand({"alg": "HS256", "crit": ["exp"]}, CLAIMS), "not a token"),
-        (by_hand({"alg": "HS256", "b64": False, "crit": ["b64"]}, CLAIMS), "not a token"),
+        (by_hand({"alg": "HS256", "crit": ["exp"]}, CLAIMS), "malformed token"),
+        (by_hand({"alg": "HS256", "b64": False, "crit": ["b64"]}, CLAIMS), "malformed token"),
     ],
 )
-def test_what_is_not_believed(token: str, why: str) -> None:
-    with pytest.raises(Rejected, match=why) as raised:
+def test_what_is_not_believed(token: str, message: str) -> None:
+    with pytest.raises(Rejected, match=message) as raised:
         judge(token)
     assert not token or token not in str(raised.value)
 
@@ -128,7 +128,7 @@ def test_a_subject_stays_one_part_of_a_path() -> None:
     "text", ["", "{}", "[]", '{"keys": []}', '{"keys": [{"kty": "oct", "k": "AAAA"}]}', "[" * 9999]
 )
 def test_what_is_no_set_of_public_keys(text: str) -> None:
-    with pytest.raises(ValueError, match="it "):
+    with pytest.raises(ValueError, match="invalid JWKS"):
         read_keys(text, ["RS256"])
 
 

@@ -1,4 +1,4 @@
-"""The file that says who may do what: what it means, and how it says what is wrong with it."""
+"""Tests for parsing and validation of the auth file."""
 
 import re
 
@@ -11,7 +11,7 @@ from tests.cluster.auth.factories import ISSUER, POLICY, SIGNING
 def test_all_of_it() -> None:
     policy = parse(POLICY)
     (billing,) = policy.tokens.values()
-    assert (billing.name, str(billing.grants)) == ("token billing", "Grants(read+append:billing/)")
+    assert (billing.name, str(billing.grants)) == ("token billing", "Scopes(read+append:billing/)")
     assert policy.issuers[OWN_ISSUER].secrets == (SIGNING.encode(),)
     assert policy.issuers[ISSUER].audience == ("streams",)
     assert policy.certificates["worker.test"].grants.allow("append", "jobs/1")
@@ -66,36 +66,36 @@ OTHER = '[[issuer]]\nissuer = "i"\naudience = "a"\nallow = ["read:*"]\n'
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "message"),
     [
         ("[", "Invalid"),
         ("tokens = 1", "unknown field `tokens`"),
-        (TOKEN + 'allow = ["write:a"]', "a: 'write:a': 'write' is no operation"),
-        (TOKEN + "allow = []\n" + TOKEN + "allow = []", "two of the same name among [[token]]"),
+        (TOKEN + 'allow = ["write:a"]', "a: invalid scope 'write:a': unknown operation 'write'"),
+        (TOKEN + "allow = []\n" + TOKEN + "allow = []", "duplicate [[token]] entries"),
         ('[[token]]\nname = "a"\nsha256 = "secret"\nallow = []', "$.token[0].sha256"),
-        ('[signing]\nkeys = ["too short"]', "signing.keys: a secret has 32 characters or more"),
+        ('[signing]\nkeys = ["too short"]', "signing.keys: secret must be at least 32 bytes long"),
         ("[signing]\nkeys = []", "$.signing.keys"),
-        (OTHER, "give jwks, a URL or file with its public keys; or the secret"),
-        (OTHER + 'jwks = "k"\nsecret = "s"', "give jwks"),
-        (OTHER + 'jwks = "k"', "say which algorithms it signs with: RS256, ES256, EdDSA"),
+        (OTHER, "set exactly one of jwks (a URL or file with public keys) and secret"),
+        (OTHER + 'jwks = "k"\nsecret = "s"', "set exactly one of jwks"),
+        (OTHER + 'jwks = "k"', "jwks requires algorithms; choose from RS256, ES256, EdDSA"),
         (OTHER + 'jwks = "k"\nalgorithms = ["HS256"]', "$.issuer[0].algorithms[0]"),
         (OTHER + 'jwks = "k"\nalgorithms = ["none"]', "$.issuer[0].algorithms[0]"),
-        (OTHER + f'secret = "{SIGNING}"\nalgorithms = ["RS256"]', "leave algorithms out"),
-        (OTHER + 'jwks = "http://login.test/k"\nalgorithms = ["RS256"]', "who can change the keys can sign anything"),
-        (OTHER + 'jwks = "file:///k"\nalgorithms = ["RS256"]', "an https:// URL, or a file"),
-        (OTHER.replace("read:*", "{sub}") + 'jwks = "k"\nalgorithms = ["RS256"]', "'x' is no grant"),
-        (OTHER.replace("read:*", "all:{sub}/*") + 'jwks = "k"\nalgorithms = ["RS256"]', "write the path and a slash"),
-        (OTHER.replace('"read:*"', "") + 'jwks = "k"\nalgorithms = ["RS256"]', "its tokens may do nothing"),
-        (OTHER.replace('"i"', '"token"') + f'secret = "{SIGNING}"', "an issuer is named by a URL or a word"),
-        (OTHER.replace('"i"', '"a b"') + f'secret = "{SIGNING}"', "an issuer is named by a URL or a word"),
+        (OTHER + f'secret = "{SIGNING}"\nalgorithms = ["RS256"]', "remove algorithms"),
+        (OTHER + 'jwks = "http://login.test/k"\nalgorithms = ["RS256"]', "an attacker could substitute keys"),
+        (OTHER + 'jwks = "file:///k"\nalgorithms = ["RS256"]', "an https:// URL or a file"),
+        (OTHER.replace("read:*", "{sub}") + 'jwks = "k"\nalgorithms = ["RS256"]', "invalid scope 'x': expected"),
+        (OTHER.replace("read:*", "all:{sub}/*") + 'jwks = "k"\nalgorithms = ["RS256"]', "end the path with a slash"),
+        (OTHER.replace('"read:*"', "") + 'jwks = "k"\nalgorithms = ["RS256"]', "tokens would have no scopes"),
+        (OTHER.replace('"i"', '"token"') + f'secret = "{SIGNING}"', "name must be a URL or a single word"),
+        (OTHER.replace('"i"', '"a b"') + f'secret = "{SIGNING}"', "name must be a URL or a single word"),
         ("[limits]\nrequests-per-second = 0", "$.limits"),
         ("[limits]\nstreams = 0", "$.limits"),
         ('[limits]\nstored-bytes = "all"', "'all' is not a size"),
         ('[limits]\nappend-bytes-per-second = "much"', "'much' is not a size"),
     ],
 )
-def test_what_is_wrong_is_said(text: str, why: str) -> None:
-    with pytest.raises(ValueError, match=re.escape(why)) as raised:
+def test_what_is_wrong_is_said(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=re.escape(message)) as raised:
         parse(text)
     assert "secret'" not in str(raised.value)
     assert SIGNING not in str(raised.value)
@@ -107,9 +107,9 @@ def test_keys_of_others_come_from_afar_by_https_and_from_here_by_any() -> None:
 
 
 def test_nobody_is_called_what_has_a_meaning_here() -> None:
-    """Who may do everything below ``__ds/`` is taken for a gateway, which speaks for others."""
+    """A subject of ``__ds`` would get full access to ``__ds/``, which makes a principal a gateway."""
     issuer = parse(f'{OTHER}secret = "{SIGNING}"'.replace("read:*", "all:{sub}/")).issuers["i"]
     assert issuer.grants("ada", ()).allow("append", "ada/notes")
     for subject in ("__ds", "yjs", "..", "", "a/b"):
-        with pytest.raises(ValueError, match="its subject can be no part of a path"):
+        with pytest.raises(ValueError, match="is not a valid path segment"):
             issuer.grants(subject, ())

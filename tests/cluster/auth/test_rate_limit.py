@@ -1,4 +1,4 @@
-"""What one may use: for a moment more than that, and then not until it is made up for."""
+"""Tests for per-principal rate limits."""
 
 import pytest
 
@@ -10,7 +10,7 @@ def test_requests_come_at_their_rate() -> None:
     usage = Usage(Bounds(requests_per_second=2), 0)
     for now_ms in (0, 0, 500, 1000):
         usage.spend(now_ms, requests=1)
-    with pytest.raises(Overloaded, match="2 requests a second are what you may send") as refused:
+    with pytest.raises(Overloaded, match="rate limit exceeded: 2 requests per second") as refused:
         usage.spend(1000, requests=1)
     assert refused.value.retry_after_s == 1
     usage.spend(1500, requests=1)
@@ -27,7 +27,7 @@ def test_who_used_nothing_for_long_has_a_second_of_it() -> None:
 def test_a_large_append_is_taken_and_owed() -> None:
     usage = Usage(Bounds(append_bytes_per_second=100), 0)
     usage.spend(0, requests=1, appended=1000)
-    with pytest.raises(Overloaded, match="bytes of appends") as refused:
+    with pytest.raises(Overloaded, match="append bytes per second") as refused:
         usage.spend(0, appended=1)
     assert refused.value.retry_after_s == 9
     usage.spend(0, requests=1)
@@ -45,7 +45,7 @@ def test_a_rate_below_one_a_second() -> None:
 def test_live_reads_at_a_time() -> None:
     usage = Usage(Bounds(live_reads=1), 0)
     usage.begin_live_read()
-    with pytest.raises(Overloaded, match="1 live reads at a time"):
+    with pytest.raises(Overloaded, match="concurrent live reads: the limit is 1"):
         usage.begin_live_read()
     usage.end_live_read()
     usage.begin_live_read()

@@ -1,4 +1,4 @@
-"""The file is read again when it changes; what is wrong in it changes nothing."""
+"""Tests for reloading the auth file and the issuers' keys."""
 
 import asyncio
 import http.server
@@ -31,7 +31,7 @@ async def test_changes_count_and_mistakes_do_not(path: Path, caplog: pytest.LogC
     for _ in range(2):
         await auth.look()
     assert auth.problem
-    assert len([each for each in caplog.records if each.levelname == "ERROR"]) == 1, "said once"
+    assert len([each for each in caplog.records if each.levelname == "ERROR"]) == 1, "the error is logged once"
     await auth.guard.identify(Shown(FIXED))
     path.unlink()
     await auth.look()
@@ -68,15 +68,15 @@ class _Issuer(http.server.BaseHTTPRequestHandler):
 async def test_an_issuer_that_takes_its_time_keeps_no_withdrawn_token_working(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One that sent its keys byte by byte did, for as long as it liked."""
-    monkeypatch.setattr("durable_streams_cluster.auth.reloader.WAITS_S", 0.01)
+    """Regression: an issuer that sent its keys byte by byte blocked policy reloads indefinitely."""
+    monkeypatch.setattr("durable_streams_cluster.auth.reloader.JWKS_WAIT_S", 0.01)
     auth = AuthFile(str(path), Clock())
     never = asyncio.Event()
 
-    async def look(_: object) -> bool:
+    async def hang(_: object) -> bool:
         return await never.wait()
 
-    monkeypatch.setattr(auth._keys, "look", look)
+    monkeypatch.setattr(auth._keys, "look", hang)
     await auth.look()
     path.write_text("[anonymous]\nallow = []")
     await auth.look()
@@ -98,9 +98,9 @@ async def test_keys_come_from_a_url(path: Path) -> None:
 
 @looped
 async def test_an_issuer_has_so_long_for_all_of_its_keys(path: Path) -> None:
-    """Not for each piece of them: one that sent a byte now and then held a thread for ever."""
+    """Regression: the timeout applied per read, so an issuer that trickled bytes held a thread indefinitely."""
 
-    class Hours(Clock):
+    class FastClock(Clock):
         def steady_ms(self) -> int:
             self.ms = getattr(self, "ms", 0) + 3_600_000
             return self.ms
@@ -109,7 +109,7 @@ async def test_an_issuer_has_so_long_for_all_of_its_keys(path: Path) -> None:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}/keys"
         with pytest.raises(TimeoutError, match="within 5 s"):
-            await AuthFile(str(path), Hours())._load(url)
+            await AuthFile(str(path), FastClock())._load(url)
         server.shutdown()
 
 
@@ -131,7 +131,7 @@ async def test_a_file_that_is_empty_while_it_is_written_shuts_nobody_out(tmp_pat
     auth = AuthFile(str(path), Clock())
     path.write_text("")
     await auth.look()
-    assert "it is empty" in auth.problem
+    assert "file is empty" in auth.problem
     await auth.guard.identify(Shown(FIXED))
     path.write_text("[anonymous]\nallow = []")
     await auth.look()

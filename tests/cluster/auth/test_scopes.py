@@ -1,4 +1,4 @@
-"""What is granted, and what only looks as if it were."""
+"""Tests for parsing and matching of scopes."""
 
 import pytest
 
@@ -36,7 +36,7 @@ def test_several_add_up() -> None:
     assert not grants.allow("append", "a")
     assert grants.is_admin
     assert not Grants([]).is_admin
-    assert str(grants) == "Grants(read:a append:b/ admin)"
+    assert str(grants) == "Scopes(read:a append:b/ admin)"
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_several_add_up() -> None:
         ("list:*", "__ds/", False),
         ("list:chats/", "chats/", True),
         ("list:chats/", "chats/4", True),
-        ("list:chats/", "chats", False),  # Also those of chatsworth.
+        ("list:chats/", "chats", False),  # This prefix would also match "chatsworth".
         ("list:chats/", "", False),
         ("list:chats/42", "chats/42", False),
         ("read:*", "", False),
@@ -57,23 +57,23 @@ def test_a_list_shows_no_more_than_is_granted(text: str, prefix: str, allowed: b
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "message"),
     [
-        ("read", "write OPERATION:WHERE"),
-        ("write:a", "'write' is no operation; there are create, append, read, delete, list and all"),
-        ("read+:a", "'' is no operation"),
-        ("read:", "write \\* for every stream"),
+        ("read", "expected OPERATION:PATH"),
+        ("write:a", "unknown operation 'write'; expected create, append, read, delete, list or all"),
+        ("read+:a", "unknown operation ''"),
+        ("read:", "use \\* for all streams"),
         ("read:chats/*", "such as chats/"),
-        ("read:/chats", "no stream"),
-        ("read:a//b", "no stream"),
-        ("read:a/../b", "no stream"),
+        ("read:/chats", "not a valid stream path"),
+        ("read:a//b", "not a valid stream path"),
+        ("read:a/../b", "not a valid stream path"),
         ("read:a b", "as %20"),
-        ("read:a%2F%2Fb", "no stream"),
-        ("read:a%00", "no stream"),
+        ("read:a%2F%2Fb", "not a valid stream path"),
+        ("read:a%00", "not a valid stream path"),
         ("read:%ff", "not UTF-8"),
-        ("read:/", "no stream"),
+        ("read:/", "not a valid stream path"),
     ],
 )
-def test_what_is_no_grant_says_why(text: str, why: str) -> None:
-    with pytest.raises(ValueError, match=why):
+def test_what_is_no_grant_says_why(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         Grants([text])

@@ -57,7 +57,7 @@ async def test_a_node_that_knows_who_asks(tmp_path: Path, capsys: pytest.Capture
                 await stream.create()
                 await stream.append(b"x")
             async with Client(target, tls=tls) as client:
-                with pytest.raises(AuthenticationError, match="none was sent"):
+                with pytest.raises(AuthenticationError, match="no token was sent"):
                     await client.stream("s").read()
     finally:
         stopping.set()

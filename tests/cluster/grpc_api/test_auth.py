@@ -65,7 +65,7 @@ async def test_a_fork_takes_that_its_source_may_be_read() -> None:
     async with served(guard=guard()) as it:
         await it.world.streams.create(create("a"))
         request = pb.CreateRequest(path="b", fork=pb.Fork(source="a"))
-        with pytest.raises(AioRpcError, match="allows read:a"):
+        with pytest.raises(AioRpcError, match="required scope: read:a"):
             await it.stub.Create(request, metadata=token("create:b"))
         await it.stub.Create(request, metadata=token("create:b", "read:a"))
 
@@ -74,7 +74,7 @@ async def test_a_fork_takes_that_its_source_may_be_read() -> None:
 async def test_what_gateways_keep_for_themselves_takes_a_grant_of_its_own() -> None:
     async with served(guard=guard()) as it:
         request = pb.CreateRequest(path="__ds/proxy/1", content_type="text/plain")
-        with pytest.raises(AioRpcError, match="allows create:__ds/proxy/1"):
+        with pytest.raises(AioRpcError, match="required scope: create:__ds/proxy/1"):
             await it.stub.Create(request, metadata=token("all:*"))
         await it.stub.Create(request, metadata=token("all:__ds/"))
 
@@ -115,13 +115,13 @@ async def test_a_client_whose_token_is_not_believed_any_more_is_told() -> None:
             await stream.create()
             await stream.append(b"x")
             known.adopt(parse(""))
-            with pytest.raises(AuthenticationError, match="issuer is not believed"):
+            with pytest.raises(AuthenticationError, match="issuer is not trusted"):
                 await stream.append(b"x")
             known.adopt(parse(POLICY))
             await stream.append(b"x")
         async with Client(it.target, token=tokens.mint(SIGNING, read="s")) as client:
             assert b"".join((await client.stream("s").read()).bodies) == b"xx"
-            with pytest.raises(PermissionDeniedError, match="allows append:s"):
+            with pytest.raises(PermissionDeniedError, match="required scope: append:s"):
                 await client.stream("s", content_type="text/plain").append(b"x")
 
 
@@ -173,9 +173,9 @@ async def test_operators_are_known_and_probes_need_not_be(tmp_path: Path) -> Non
     office = Office(tmp_path)
     tls = Tls(str(office.ca))
     async with served(guard=guard(), certificates=Certificates(office.files("node"))) as it:
-        with pytest.raises(AdminError, match="allows admin; the one that was sent does not"):
+        with pytest.raises(AdminError, match="lacks the required scope: admin"):
             await Admin([it.target], 5, tokens.mint(SIGNING, allow=["all:*"]), tls).status()
-        with pytest.raises(AdminError, match="allows admin; none was sent"):
+        with pytest.raises(AdminError, match="no token was sent; required scope: admin"):
             await Admin([it.target], 5, None, tls).status()
         with pytest.raises(AdminError, match="has not joined a cluster yet"):
             await Admin([it.target], 5, tokens.mint(SIGNING, allow=["admin"]), tls).status()

@@ -1,4 +1,4 @@
-"""Accepting when the process has no descriptor left, and when a connection is gone before it is accepted."""
+"""Tests for the accept loop, including file descriptor exhaustion and aborted connections."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,7 @@ from tests.cluster.http_server.harness import until
 
 
 class Listener:
-    """A listening socket whose ``accept`` fails for as long as the test says."""
+    """A listening socket whose ``accept`` fails while ``failure`` is set."""
 
     def __init__(self) -> None:
         self.socket = socket.create_server(("127.0.0.1", 0))
@@ -72,7 +72,7 @@ def run(test: Any, *arguments: Any) -> None:
 
 @pytest.mark.parametrize("code", [errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM])
 def test_without_descriptors_it_waits_and_the_loop_is_free(code: int, caplog: pytest.LogCaptureFixture) -> None:
-    async def play() -> None:
+    async def scenario() -> None:
         listener = Listener()
         listener.failure = code
         async with accepting(listener, 3600):
@@ -80,19 +80,22 @@ def test_without_descriptors_it_waits_and_the_loop_is_free(code: int, caplog: py
             await until(lambda: listener.calls > 0)
             for _ in range(1000):
                 await asyncio.sleep(0)
-            assert listener.calls == 1, "not tried again at once"
+            assert listener.calls == 1, "accept must not be retried immediately"
             waiting.cancel()
 
-    run(play)
-    assert [record.getMessage() for record in caplog.records] == [
-        f"http: cannot accept connections: {os.strerror(code)}; they wait until that is over"
+    run(scenario)
+    assert [(record.getMessage(), vars(record)["fields"]) for record in caplog.records] == [
+        (
+            "failed to accept connections; retrying while they wait in the backlog",
+            {"listener": "http", "error": os.strerror(code)},
+        )
     ]
 
 
 def test_what_waited_is_served_when_there_are_descriptors_again(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
-    async def play() -> None:
+    async def scenario() -> None:
         listener = Listener()
         listener.failure = errno.EMFILE
         async with accepting(listener, 0):
@@ -101,29 +104,30 @@ def test_what_waited_is_served_when_there_are_descriptors_again(caplog: pytest.L
             listener.failure = None
             assert await asyncio.gather(*waiting) == [b"hello"] * 40
 
-    run(play)
+    run(scenario)
     warning, information = caplog.records
-    assert (warning.levelname, information.getMessage()) == ("WARNING", "http: accepting connections again")
+    assert (warning.levelname, information.getMessage()) == ("WARNING", "resumed accepting connections")
+    assert vars(information)["fields"] == {"listener": "http"}
 
 
 @pytest.mark.parametrize("code", [errno.ECONNABORTED, errno.EPROTO, errno.EHOSTUNREACH])
 def test_a_connection_that_is_gone_stops_nobody(code: int, caplog: pytest.LogCaptureFixture) -> None:
-    class Once(Listener):
+    class FailsOnce(Listener):
         def accept(self) -> tuple[socket.socket, Any]:
             self.failure = code if self.calls == 0 else None
             return super().accept()
 
-    async def play() -> None:
-        listener = Once()
+    async def scenario() -> None:
+        listener = FailsOnce()
         async with accepting(listener, 3600):
             assert await greeting(listener) == b"hello"
 
-    run(play)
+    run(scenario)
     assert not caplog.records
 
 
 def test_the_port_is_free_after_the_close_also_while_it_waits() -> None:
-    async def play(failure: int | None) -> None:
+    async def scenario(failure: int | None) -> None:
         listener = Listener()
         listener.failure = failure
         async with accepting(listener, 0) as acceptor:
@@ -139,8 +143,8 @@ def test_the_port_is_free_after_the_close_also_while_it_waits() -> None:
                 await asyncio.open_connection("127.0.0.1", listener.port)
             assert listener.calls == calls
 
-    run(play, None)
-    run(play, errno.EMFILE)
+    run(scenario, None)
+    run(scenario, errno.EMFILE)
 
 
 def test_memory_is_returned_when_the_last_of_a_crowd_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,20 +152,20 @@ def test_memory_is_returned_when_the_last_of_a_crowd_has_left(monkeypatch: pytes
     monkeypatch.setattr("durable_streams_cluster.net.listener.BURST_HANDSHAKES", 3)
     monkeypatch.setattr("durable_streams_cluster.net.listener.trim_heap", lambda: returned.append(True))
 
-    class Counted:
-        asked = 0
+    class CountingProvider:
+        calls = 0
 
         @property
         def incoming(self) -> ssl.SSLContext:
-            self.asked += 1
+            self.calls += 1
             return ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 
-    async def play(count: int, times: int) -> None:
-        listener, secured = Listener(), Counted()
+    async def scenario(count: int, times: int) -> None:
+        listener, secured = Listener(), CountingProvider()
         acceptor = Acceptor("http", cast("socket.socket", listener), Hello, secured=secured, room=lambda: 9)
         acceptor.start()
         silent = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(count)]
-        await until(lambda: secured.asked == count)
+        await until(lambda: secured.calls == count)
         assert not returned
         for _, writer in silent:
             writer.close()
@@ -169,20 +173,20 @@ def test_memory_is_returned_when_the_last_of_a_crowd_has_left(monkeypatch: pytes
         assert len(returned) == times
         acceptor.close()
 
-    run(play, 3, 0)
-    run(play, 4, 1)
+    run(scenario, 3, 0)
+    run(scenario, 4, 1)
 
 
 def test_what_is_accepted_is_set_up_as_a_server_would() -> None:
     made: list[asyncio.Transport] = []
 
-    class Kept(asyncio.Protocol):
+    class Recorder(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             made.append(cast("asyncio.Transport", transport))
 
-    async def play() -> None:
+    async def scenario() -> None:
         listener = Listener()
-        async with accepting(listener, 0, Kept):
+        async with accepting(listener, 0, Recorder):
             _, writer = await asyncio.open_connection("127.0.0.1", listener.port)
             await until(lambda: bool(made))
             accepted = made[0].get_extra_info("socket")
@@ -192,4 +196,4 @@ def test_what_is_accepted_is_set_up_as_a_server_would() -> None:
             made[0].abort()
             writer.close()
 
-    run(play)
+    run(scenario)

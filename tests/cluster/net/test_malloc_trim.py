@@ -1,4 +1,4 @@
-"""Free memory goes back to the system."""
+"""Test that ``trim_heap`` returns free memory to the operating system."""
 
 import ctypes
 
@@ -9,11 +9,11 @@ from tests.support.server_process import resident_mb
 
 LIBRARY = ctypes.CDLL(None)
 PIECE = 100_000
-"""Smaller than what the C library asks the system for, and returns, by itself."""
+"""Below the mmap threshold of glibc, above which freed blocks are returned automatically."""
 PIECES = 1000
 
 
-@pytest.mark.skipif(not hasattr(LIBRARY, "malloc_trim"), reason="glibc's only")
+@pytest.mark.skipif(not hasattr(LIBRARY, "malloc_trim"), reason="requires glibc")
 def test_what_is_free_before_something_used_is_returned() -> None:
     LIBRARY.malloc.restype, LIBRARY.malloc.argtypes = ctypes.c_void_p, [ctypes.c_size_t]
     LIBRARY.free.restype, LIBRARY.free.argtypes = None, [ctypes.c_void_p]

@@ -1,4 +1,4 @@
-"""Listeners that encrypt: whom they speak with, and what becomes of a certificate that is replaced."""
+"""Tests for TLS listeners: client certificates, handshake limits and certificate rotation."""
 
 import asyncio
 import ssl
@@ -24,7 +24,7 @@ LARGE = b"x" * 3_000_000
 
 
 async def app(scope: dict[str, Any], _: Any, send: Any) -> None:
-    """Says who asks, and then much more."""
+    """Respond with the names in the client certificate, followed by a large payload."""
     body = repr(scope["durable-streams.names"]).encode()
     headers = [(b"content-length", b"%d" % (len(body) + len(LARGE))), (b"x-scheme", scope["scheme"].encode())]
     await send({"type": "http.response.start", "status": 200, "headers": headers})
@@ -44,7 +44,7 @@ async def serving(certificates: Certificates, limits: Limits | None = None) -> A
 
 def client(office: Office, name: str | None = None) -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=office.ca)
-    context.verify_flags |= ssl.VERIFY_X509_STRICT  # As every client has it from Python 3.13 on.
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # The default from Python 3.13 on.
     if name is not None:
         files = office.files(name)
         context.load_cert_chain(files.certificate, files.key)
@@ -52,7 +52,7 @@ def client(office: Office, name: str | None = None) -> ssl.SSLContext:
 
 
 async def get(server: HttpServer, context: ssl.SSLContext | None, times: int = 1) -> tuple[bytes, Any]:
-    """The first line of the last answer's body, and the server's certificate."""
+    """Return the last response body without its large payload, and the server's certificate."""
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port, ssl=context, limit=2**23)
     try:
         for _ in range(times):
@@ -68,7 +68,7 @@ async def get(server: HttpServer, context: ssl.SSLContext | None, times: int = 1
 
 @looped
 async def test_answers_come_whole_however_often_and_however_large(tmp_path: Path) -> None:
-    """An application that sends more than the connection takes is told to wait, and that it may go on."""
+    """Responses larger than the write buffer exercise pausing and resuming of the TLS transport."""
     office = Office(tmp_path)
     async with serving(Certificates(office.files("node"))) as server:
         body, shown = await get(server, client(office), times=5)
@@ -111,11 +111,11 @@ async def test_what_is_replaced_is_shown_to_the_next_one(tmp_path: Path, caplog:
     office = Office(tmp_path)
     certificates = Certificates(office.files("node"))
     async with serving(certificates) as server:
-        (tmp_path / "node.crt").write_bytes(office.papers("half way").certificate)
+        (tmp_path / "node.crt").write_bytes(office.papers("mismatched").certificate)
         for _ in range(2):
             await certificates.look()
-        assert "does not fit its key" in certificates.problem
-        assert len([each for each in caplog.records if each.levelname == "ERROR"]) == 1, "said once"
+        assert "does not match the private key" in certificates.problem
+        assert len([each for each in caplog.records if each.levelname == "ERROR"]) == 1, "the error is logged once"
         assert (await get(server, client(office)))[1]["subject"] == ((("commonName", "node"),),)
         office.write("node", office.papers("new"))
         await certificates.look()
@@ -125,8 +125,8 @@ async def test_what_is_replaced_is_shown_to_the_next_one(tmp_path: Path, caplog:
 
 @looped
 async def test_who_says_nothing_takes_no_place_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Half a handshake counts as a connection, and has a time of its own."""
-    monkeypatch.setattr("durable_streams_cluster.net.listener.HANDSHAKE_S", 0.2)
+    """An incomplete handshake counts toward the connection limit and has its own timeout."""
+    monkeypatch.setattr("durable_streams_cluster.net.listener.HANDSHAKE_TIMEOUT_S", 0.2)
     office = Office(tmp_path)
     async with serving(Certificates(office.files("node")), Limits(max_connections=2)) as server:
         silent = [await asyncio.open_connection("127.0.0.1", server.port) for _ in range(3)]
@@ -142,9 +142,9 @@ def test_files_that_cannot_be_used(tmp_path: Path) -> None:
     good = office.files("node")
     with pytest.raises(ConfigError, match="nowhere: No such file"):
         Certificates(TlsFiles(f"{tmp_path}/nowhere", good.key, None))
-    with pytest.raises(ConfigError, match="does not fit its key"):
+    with pytest.raises(ConfigError, match="does not match the private key"):
         Certificates(TlsFiles(good.certificate, office.files("other").key, None))
-    with pytest.raises(ConfigError, match="is no certificate"):
+    with pytest.raises(ConfigError, match="invalid certificate"):
         Certificates(TlsFiles(good.certificate, good.key, good.key))
 
 

@@ -1,1 +1,1 @@
-"""The consensus core."""
+"""Tests for the Raft core."""

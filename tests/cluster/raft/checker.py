@@ -1,4 +1,4 @@
-"""What must hold of all members together, whatever fails (thesis figure 3.2, and 6.4 for reads)."""
+"""Cluster-wide Raft safety invariants (thesis figure 3.2; thesis 6.4 for reads)."""
 
 from zlib import crc32
 
@@ -26,24 +26,24 @@ from tests.cluster.raft.disk import Disk, Image, Machine
 
 
 class Checker:
-    """Sees every step of every member, and remembers."""
+    """Observes every step of every member and asserts the safety properties."""
 
     def __init__(self, disks: dict[NodeId, Disk]) -> None:
         self._disks = disks
         self._leaders: dict[Term, NodeId] = {}
         self._seen: dict[EntryId, tuple[int, Term | None]] = {}
-        """Of each entry anybody ever had: its checksum, and the term of the one before it."""
+        """The checksum and the predecessor's term of every entry that any member has had."""
         self.chosen: dict[Index, Term] = {}
-        """What is committed for ever."""
+        """The term of each committed index."""
         self.top = Index(0)
-        """The last of those."""
+        """The highest committed index."""
         self._applied: dict[Index, Machine] = {Index(0): Machine()}
         self._floors: dict[object, Index] = {}
-        """Of each read: what was committed when it was asked."""
+        """The highest committed index at the start of each pending read."""
         self.answered = 0
 
     def stepped(self, node: NodeId, core: RaftCore, before: Status, after: Status, cores: list[RaftCore]) -> None:
-        """A member took a step."""
+        """Check election safety, leader completeness and newly committed entries after a member's step."""
         if after.role is Role.LEADER:
             first = self._leaders.setdefault(after.hard_state.term, node)
             assert first == node, f"two leaders in term {after.hard_state.term}: {first} and {node}"
@@ -58,38 +58,38 @@ class Checker:
     def _committed(self, entry: EntryId, by: RaftCore, cores: list[RaftCore]) -> None:
         known = self.chosen.get(entry.index)
         if known is not None:
-            assert known == entry.term, f"{entry} is committed, and so was term {known}"
+            assert known == entry.term, f"{entry} is committed, but term {known} was already committed at that index"
             return
-        assert entry.index == self.top + 1, f"{entry} committed over a hole behind {self.top}"
+        assert entry.index == self.top + 1, f"{entry} is committed with a gap after {self.top}"
         voters = by.membership.voters
         holders = [node for node in voters if self._disks[node].durable.holds(entry)]
-        assert 2 * len(holders) > len(voters), f"{entry} committed, and durable on {holders} of {voters}"
+        assert 2 * len(holders) > len(voters), f"{entry} is committed, but durable only on {holders} of {voters}"
         self.chosen[entry.index], self.top = entry.term, entry.index
         for core in cores:
             if core.role is Role.LEADER and core.term >= by.term:
                 self._is_complete(core, entry.index)
 
     def _is_complete(self, leader: RaftCore, start: Index) -> None:
-        """Leader completeness: what is committed is in the log of each later leader."""
+        """Check leader completeness: every committed entry is in the log of each later leader."""
         for number in range(max(start, leader.log.committed + 1), self.top + 1):
             index = Index(number)
             assert leader.log.term_at(index) == self.chosen[index], f"a leader lacks {self.chosen[index]}/{index}"
 
     def handed(self, core: RaftCore, ready: Ready) -> None:
-        """Log matching, by induction: an entry always has the same content, and the same entry before it."""
+        """Check log matching by induction: an entry always has the same content and the same predecessor."""
         if not ready.entries:
             return
         previous = core.log.term_at(Index(ready.entries[0].index - 1))
         for entry in ready.entries:
             crc, before = self._seen.setdefault(EntryId(entry.term, entry.index), (entry.crc, previous))
-            assert crc == entry.crc, f"two entries {entry.term}/{entry.index}"
-            assert None in (before, previous) or before == previous, f"two pasts of {entry.term}/{entry.index}"
+            assert crc == entry.crc, f"entry {entry.term}/{entry.index} has two different contents"
+            assert None in (before, previous) or before == previous, f"two predecessors of {entry.term}/{entry.index}"
             assert entry_crc(entry) == entry.crc
             previous = entry.term
 
     def apply(self, machine: Machine, entry: Entry) -> Machine:
-        """State machine safety: the same entry at each index, in order, once; returns the state after it."""
-        assert entry.index == machine.applied.index + 1, f"{entry.index} applied behind {machine.applied.index}"
+        """Apply an entry and return the new state. Check that all members apply the same entries, in order, once."""
+        assert entry.index == machine.applied.index + 1, f"{entry.index} applied after {machine.applied.index}"
         assert self.chosen[entry.index] == entry.term
         digest = crc32(b"%d/%d %s" % (entry.term, entry.index, entry.data), machine.digest)
         membership = decode(entry.data) if entry.kind is EntryKind.MEMBERSHIP else machine.membership
@@ -98,7 +98,7 @@ class Checker:
         return made
 
     def holds(self, machine: Machine) -> None:
-        """A state came from applying or from a snapshot."""
+        """Check that a state matches that of every other member at the same applied index."""
         known = self._applied.setdefault(machine.applied.index, machine)
         assert machine.applied == known.applied, f"two entries applied at {machine.applied.index}"
         assert machine.digest == known.digest, f"two states at {machine.applied.index}"
@@ -108,27 +108,28 @@ class Checker:
             assert machine.membership == known.membership, f"two memberships at {machine.applied.index}"
 
     def asked(self, token: object) -> None:
-        """A read begins."""
+        """Record the start of a read."""
         self._floors[token] = self.top
 
     def answer(self, token: object, index: Index) -> None:
-        """A read may be answered at ``index``."""
+        """Check that the read index covers everything that was committed before the read started."""
         floor = self._floors.pop(token)
-        assert index >= floor, f"read {token} answered at {index}, and {floor} was committed before it was asked"
+        assert index >= floor, f"read {token} got index {index}, but {floor} was committed before it started"
         assert index <= self.top
         self.answered += 1
 
     def failed(self, token: object) -> None:
-        """A read has no answer here."""
+        """Discard a failed read."""
         self._floors.pop(token)
 
     def sent(self, node: NodeId, core: RaftCore, outgoing: Outgoing) -> None:
-        """What a member promises or claims is on its disk (thesis 3.3), at the moment that it leaves."""
+        """Check that the state a message relies on is durable when the message is sent (thesis 3.3)."""
         disk, message = self._disks[node].durable, outgoing.message
         match message:
             case RequestVote(pre=False):
                 _promised(disk, message.term, node)
-                # Who has found a leader in the meantime may have lost those entries to it; its call wins nothing now.
+                # A former candidate may have had those entries truncated by a new leader. Its request can no longer
+                # win.
                 stands = core.role is Role.CANDIDATE and core.term == message.term
                 assert not stands or message.last.index == 0 or disk.holds(message.last)
             case VoteReply(granted=True, pre=False):
@@ -137,11 +138,11 @@ class Checker:
                 assert disk.hard_state.term >= message.term
                 if isinstance(message, Heartbeat) and message.durable:
                     own = EntryId(message.term, message.durable)
-                    assert disk.hard_state.term > message.term or disk.holds(own), f"{node} says that it holds {own}"
+                    assert disk.hard_state.term > message.term or disk.holds(own), f"{node} claims {own} is durable"
             case AppendReply():
                 assert disk.hard_state.term >= message.term
                 if not message.rejected and disk.hard_state.term == message.term:
-                    assert disk.end >= message.match, f"{node} acknowledges {message.match}, durable is {disk.end}"
+                    assert disk.end >= message.match, f"{node} acked {message.match}, but durable index is {disk.end}"
             case _:
                 pass
 
@@ -154,11 +155,11 @@ def _promised(disk: Image, term: Term, vote: NodeId) -> None:
 def check_transition(before: Status, after: Status) -> None:
     """Assert the invariants between two states of a node that did not crash in between.
 
-    1. The term never falls, and a vote given in a term is never taken back (thesis 3.3).
-    2. What is committed and what is applied never falls, and applied <= committed <= last.
-    3. A leader's log only grows in its term (thesis 3.5, leader append-only).
-    4. A leader leads in its own name, and only a leader has followers.
-    5. A follower is known to hold no more than the leader's log has.
+    1. The term never decreases, and a vote never changes within a term (thesis 3.3).
+    2. The commit and applied indexes never decrease, and applied <= committed <= last.
+    3. A leader's log only grows during its term (thesis 3.5, leader append-only).
+    4. A leader is not one of its own followers, and only a leader has followers.
+    5. A follower's match index never exceeds the leader's last index.
     """
     old, new = before.hard_state, after.hard_state
     assert new.term >= old.term

@@ -1,7 +1,7 @@
-"""Several Raft cores, one process: disks that forget, links that lose, and every step checked.
+"""An in-process cluster of Raft cores with lossy links and crashing disks, checked after every step.
 
-Nothing happens by itself: whoever drives says whose clock ticks, which message arrives, which write is durable.
-``turn`` and ``settle`` are for when only the outcome matters.
+The test drives everything: it decides which clock ticks, which message arrives and which write becomes durable. Use
+``Cluster.turn`` and ``Cluster.settle`` when only the outcome matters.
 """
 
 from collections import Counter, deque
@@ -50,36 +50,36 @@ from tests.cluster.raft.disk import Batch, Disk, Image, Machine
 
 Link = tuple[NodeId, NodeId]
 Chance = Callable[[NodeId, int], int]
-"""The random number of a member, below a bound."""
+"""Returns a member's next random number below the given bound."""
 
 
 class Packet(msgspec.Struct, frozen=True):
-    """A message under way; a snapshot's state comes with it."""
+    """A message in flight. A snapshot message also carries the state machine."""
 
     message: Message
     state: Machine | None = None
 
 
 class Node:
-    """One member: its disk, its core while it runs, and what its caller owes it."""
+    """One member: its disk, its core while it runs, and its unfinished ``Ready`` work."""
 
     def __init__(self, name: NodeId, membership: Membership | None) -> None:
         self.name = name
         self.disk = Disk(membership)
         self.stalled = False
-        """Whether its disk finishes nothing."""
+        """Whether the disk has stopped completing writes."""
         self.running: RaftCore | None = None
         self.numbers: deque[int] = deque()
-        """Hand-overs that were written and not synced."""
+        """The sequence numbers of the batches that are written but not synced."""
         self.parked: deque[tuple[int, Outgoing]] = deque()
-        """What is sent once a hand-over is durable."""
+        """The messages that wait for a batch to become durable."""
         self.to_apply: deque[Entry] = deque()
         self.arrived: dict[EntryId, Machine] = {}
-        """The states that snapshots brought."""
+        """The state machines received in snapshots."""
         self.leads_in = Term(0)
         self.begun: Begun
         self.status: Status
-        """As it was after its last step."""
+        """The status after the latest step."""
 
     @property
     def core(self) -> RaftCore:
@@ -95,9 +95,9 @@ class Cluster:
         self.settings = settings
         self._chance = chance
         self._noop = noop
-        """Whether a new leader's caller proposes an entry, as it should ..."""
+        """Whether a new leader proposes a no-op entry, as the real caller does."""
         self.lazy = False
-        """... and whether it takes its time."""
+        """Whether that proposal is randomly delayed."""
         self.nodes = {name: Node(name, Membership.of(*self.names)) for name in self.names}
         self.links: dict[Link, deque[Packet]] = {(a, b): deque() for a in self.names for b in self.names if a != b}
         self.cut: dict[Link, bool] = {}
@@ -133,7 +133,7 @@ class Cluster:
             return core.propose(kind, data, 0, 0)
 
     def join(self, name: NodeId) -> None:
-        """An empty node starts, and knows of no cluster; the others may send to it."""
+        """Start a node with an empty disk and no membership, and link it to the others."""
         self.nodes[name] = Node(name, None)
         self.disks[name] = self.nodes[name].disk
         self.links |= {link: deque() for other in self.names for link in ((name, other), (other, name))}
@@ -141,7 +141,7 @@ class Cluster:
         self.restart(name)
 
     def change(self, name: NodeId, change: Change) -> EntryId | Objection:
-        """A leader changes the membership, if nothing speaks against it."""
+        """Propose a membership change on a leader, and return its entry ID or the rejection."""
         core = self.nodes[name].core
         objection = core.objection()
         made = changed(core.membership, change) if objection is None else objection
@@ -166,14 +166,14 @@ class Cluster:
             core.unreachable(target)
 
     def compact(self, name: NodeId, keep_from: Index) -> None:
-        """Drop the entries before ``keep_from`` from the log; they are in the state."""
+        """Remove the applied entries before ``keep_from`` from the log."""
         node = self.nodes[name]
         assert keep_from <= node.disk.visible.machine.applied.index + 1
         if node.disk.first < keep_from <= node.disk.last + 1:
             node.disk.write(Batch(keep_from=keep_from))
 
     def crash(self, name: NodeId, keep: int = 0) -> None:
-        """End it; of what was written and not synced, ``keep`` batches survive."""
+        """Crash a node. The first ``keep`` unsynced batches survive."""
         node = self.nodes[name]
         node.running = None
         node.disk.crash(keep)
@@ -182,16 +182,16 @@ class Cluster:
 
     def restart(self, name: NodeId) -> None:
         objections = self.start(name)
-        assert not objections, f"a lawful life is refused: {objections}"
+        assert not objections, f"a valid restart was rejected: {objections}"
 
     def put_back(self, name: NodeId, image: Image) -> dict[NodeId, str]:
-        """An older image takes the place of what its disk holds, and it is started: who refuses it, and why."""
+        """Start a node from an older disk image, and return the peers that reject it, with their reasons."""
         disk = self.nodes[name].disk
         disk.durable, disk.visible = image.copy(), image.copy()
         return self.start(name)
 
     def start(self, name: NodeId) -> dict[NodeId, str]:
-        """Start it, and let all that run greet each other: who refuses it, and why."""
+        """Start a node, run the rollback check of each peer, and return the peers that reject it, with reasons."""
         node = self.nodes[name]
         node.leads_in, node.stalled = Term(0), False
         durable = node.disk.durable
@@ -211,14 +211,14 @@ class Cluster:
         for other in self.up:
             if other != name:
                 there = self.nodes[other]
-                assert node.core.lives.objection(other, 1, there.begun) is None, "it remembers nothing of anybody"
+                assert node.core.lives.objection(other, 1, there.begun) is None, "a new run has no watermarks"
                 objection = there.core.lives.objection(name, 1, node.begun)
                 if objection is not None:
                     objections[other] = objection
         return objections
 
     def ready(self, name: NodeId) -> Ready | None:
-        """Take one hand-over: write it, send what may be sent, keep the rest for later."""
+        """Process one ``Ready``: write it, send its immediate messages, and queue the rest."""
         node = self.nodes[name]
         owes = self._noop and node.core.may_propose and node.leads_in != node.core.term
         if owes and not (self.lazy and self._chance(name, 8)):
@@ -252,7 +252,7 @@ class Cluster:
         return ready
 
     def sync(self, name: NodeId, number: int | None = None) -> None:
-        """Hand-overs up to ``number``, or all, are durable."""
+        """Make the batches up to sequence number ``number`` durable, or all of them by default."""
         node = self.nodes[name]
         if number is None and not node.numbers:
             return
@@ -266,7 +266,7 @@ class Cluster:
             self._send(name, node.parked.popleft()[1])
 
     def apply(self, name: NodeId, upto: Index | None = None) -> None:
-        """Apply what is committed; the state is written behind it."""
+        """Apply committed entries and write the resulting state."""
         node = self.nodes[name]
         machine = node.disk.visible.machine
         while node.to_apply and (upto is None or node.to_apply[0].index <= upto):
@@ -279,12 +279,14 @@ class Cluster:
     def _note(self, name: NodeId, event: Event) -> None:
         match event:
             case BecameLeader():
-                self.trace.append(f"{name} leads in {event.term}")
+                self.trace.append(f"{name} became leader in term {event.term}")
+            case LeaderChanged() if event.leader is None:
+                self.trace.append(f"{name} lost leader in term {event.term}")
             case LeaderChanged() if event.leader != name:
-                self.trace.append(f"{name} follows {event.leader or 'nobody'} in {event.term}")
+                self.trace.append(f"{name} follows {event.leader} in term {event.term}")
             case SteppedDown():
                 self.marks[event.reason] += 1
-                self.trace.append(f"{name} leads no more in {event.term}: {event.reason}")
+                self.trace.append(f"{name} stepped down in term {event.term}: {event.reason}")
             case Truncated():
                 self.marks["truncation"] += 1
                 self.trace.append(f"{name} truncates from {event.index}")
@@ -323,13 +325,13 @@ class Cluster:
             self.links[link].append(packet)
 
     def _ended(self, link: Link, packet: Packet) -> None:
-        """Tell the sender of a snapshot that it is over."""
+        """If the packet is a snapshot, report the end of the transfer to its sender."""
         if packet.state is not None and self.nodes[link[0]].running is not None:
             with self._step(link[0]) as core:
                 core.snapshot_sent(link[1])
 
     def deliver(self, link: Link, place: int = 0) -> None:
-        """The message at this place of the link arrives."""
+        """Deliver the message at this position of the link's queue."""
         packet = self.links[link][place]
         del self.links[link][place]
         node = self.nodes[link[1]]
@@ -348,10 +350,10 @@ class Cluster:
     def duplicate(self, link: Link, place: int = 0) -> None:
         self.links[link].append(self.links[link][place])
 
-    # -------------------------------------------------------------------------------------------------------- together
+    # --------------------------------------------------------------------------------------------------- whole cluster
 
     def turn(self, name: NodeId) -> None:
-        """Do all that a member owes, but wait for a stalled disk."""
+        """Process all of a member's pending work, except the writes of a stalled disk."""
         for _ in range(1000):
             ready = self.ready(name)
             node = self.nodes[name]
@@ -360,7 +362,7 @@ class Cluster:
             elif ready is None and not node.to_apply:
                 return
             self.apply(name)
-        raise AssertionError(f"{name} is never done")
+        raise AssertionError(f"{name} never runs out of work")
 
     @property
     def up(self) -> list[NodeId]:
@@ -374,7 +376,7 @@ class Cluster:
             self.settle()
 
     def settle(self) -> None:
-        """Deliver all that can be until nothing moves."""
+        """Process work and deliver messages until the cluster is idle."""
         for _ in range(500):
             for name in self.up:
                 self.turn(name)
@@ -384,29 +386,29 @@ class Cluster:
             for link in busy:
                 for _ in range(len(self.links[link])):
                     self.deliver(link)
-        raise AssertionError("messages without end")
+        raise AssertionError("the cluster never becomes idle")
 
     @property
     def leaders(self) -> list[NodeId]:
-        """Who leads; the newest term last."""
+        """The nodes in the leader role, in ascending order of term."""
         found = [node for node in self.nodes.values() if node.running is not None and node.running.role is Role.LEADER]
         return [node.name for node in sorted(found, key=lambda node: node.core.term)]
 
 
 def describe(message: Message) -> str:
-    """A message as scripts show it."""
+    """Format a message for script output."""
     term = f"t{message.term}"
     match message:
         case RequestVote():
-            kind = "would-you-vote" if message.pre else "vote"
+            kind = "pre-vote" if message.pre else "vote"
             return f"{kind} {term} last={show(message.last)}{' transfer' if message.transfer else ''}"
         case VoteReply():
-            kind = "would-vote" if message.pre else "voted"
-            return f"{kind} {term} {'yes' if message.granted else 'no'} to t{message.asked}"
+            kind = "pre-vote-reply" if message.pre else "vote-reply"
+            return f"{kind} {term} {'granted' if message.granted else 'rejected'} for t{message.asked}"
         case AppendEntries():
             entries = "".join(f" {entry.term}/{entry.index}" for entry in message.entries)
-            kind = "append" if message.wants_answer else "news"
-            return f"{kind} {term} behind {show(message.previous)}:{entries} commit={message.commit}"
+            kind = "append" if message.wants_answer else "commit-notify"
+            return f"{kind} {term} after {show(message.previous)}:{entries} commit={message.commit}"
         case AppendReply(rejected=True):
             return f"rejected {term} {message.match} hint={show(message.hint)}"
         case AppendReply():
@@ -414,19 +416,19 @@ def describe(message: Message) -> str:
         case Heartbeat():
             return f"heartbeat {term} commit={message.commit} round={message.round}"
         case HeartbeatReply():
-            return f"heard {term} round={message.round}"
+            return f"heartbeat-reply {term} round={message.round}"
         case InstallSnapshot():
             return f"snapshot {term} last={show(message.meta.last)}"
         case TimeoutNow():
-            return f"stand-now {term}"
+            return f"timeout-now {term}"
 
 
 def describe_members(membership: Membership) -> str:
-    """Who belongs, as scripts show it."""
-    learners = f", learning {' '.join(membership.learners)}" if membership.learners else ""
-    return " ".join(membership.voters) + learners
+    """Format a membership for script output."""
+    learners = f", learners {' '.join(membership.learners)}" if membership.learners else ""
+    return "voters " + " ".join(membership.voters) + learners
 
 
 def show(entry: EntryId) -> str:
-    """An entry as scripts show it: term/index."""
+    """Format an entry ID as term/index."""
     return f"{entry.term}/{entry.index}"

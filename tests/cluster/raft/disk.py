@@ -1,4 +1,4 @@
-"""A disk in memory: what was written is read at once, and a crash leaves a prefix of what was not synced."""
+"""An in-memory disk. Writes are visible immediately, and a crash keeps only a prefix of the unsynced ones."""
 
 from collections import deque
 from copy import copy
@@ -10,26 +10,26 @@ from durable_streams_cluster.raft import NOTHING, Entry, EntryId, HardState, Mem
 
 
 class Machine(msgspec.Struct, frozen=True):
-    """A state machine: up to which entry it is, and a digest of all the entries to there."""
+    """A state machine that consists of the last applied entry and a digest of all applied entries."""
 
     applied: EntryId = NOTHING
     digest: int = 0
     membership: Membership | None = None
-    """As of that entry; who joined does not know it before it heard of one."""
+    """The applied membership. None on a joining node that has not received one yet."""
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """One write batch, all or nothing."""
+    """An atomic write batch."""
 
     ready: Ready | None = None
     installs: Machine | None = None
-    """The state that came with ``ready.snapshot``."""
+    """The state machine that came with ``ready.snapshot``."""
     machine: Machine | None = None
     keep_from: Index | None = None
 
 
 class Image:
-    """What a disk holds."""
+    """The contents of a disk."""
 
     def __init__(self, membership: Membership | None) -> None:
         self.hard_state = HardState()
@@ -72,18 +72,18 @@ class Image:
             self.last = ready.entries[-1].index
 
     def holds(self, entry: EntryId) -> bool:
-        """Whether this entry, or a state with it in, is here."""
+        """Return whether the entry is in the log or already applied."""
         found = self.entries.get(entry.index)
         return found.term == entry.term if found is not None else entry.index <= self.machine.applied.index
 
     @property
     def end(self) -> Index:
-        """Up to where log and state reach together."""
+        """The last index in the log or the state machine."""
         return max(self.last, self.machine.applied.index)
 
 
 class Disk:
-    """A ``LogReader``: reads what was written, keeps what was synced."""
+    """A ``LogReader`` that reads unsynced writes but keeps only synced ones across a crash."""
 
     def __init__(self, membership: Membership | None) -> None:
         self.visible = Image(membership)
@@ -110,17 +110,17 @@ class Disk:
         self.under_way.append(batch)
 
     def sync(self, number: int) -> None:
-        """Everything up to hand-over ``number`` is durable."""
+        """Make all batches up to Ready sequence number ``number`` durable."""
         while any(batch.ready is not None and batch.ready.number <= number for batch in self.under_way):
             self.durable.write(self.under_way.popleft())
 
     def batches_to(self, number: int) -> int:
-        """How many batches are under way up to hand-over ``number``."""
+        """Return the number of unsynced batches up to Ready sequence number ``number``."""
         places = [place for place, each in enumerate(self.under_way, 1) if each.ready and each.ready.number <= number]
         return max(places, default=0)
 
     def crash(self, keep: int = 0) -> None:
-        """All is lost that was not synced, but the first ``keep`` batches, which got there without anybody hearing."""
+        """Lose the unsynced batches, except the first ``keep``, which reached the disk without being reported."""
         for _ in range(min(keep, len(self.under_way))):
             self.durable.write(self.under_way.popleft())
         self.under_way.clear()

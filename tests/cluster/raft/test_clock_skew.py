@@ -1,4 +1,4 @@
-"""Whose wall clock is believed."""
+"""Tests for clock skew detection."""
 
 import pytest
 
@@ -10,7 +10,7 @@ NOW_MS = 1_700_000_000_000
 
 
 @pytest.mark.parametrize(
-    ("ahead_ms", "doubted"),
+    ("ahead_ms", "untrusted"),
     [
         ({}, False),
         ({N2: 0, N3: APART_MS}, False),
@@ -20,14 +20,22 @@ NOW_MS = 1_700_000_000_000
         ({N2: 3_600_000, N3: None}, False),
         ({N4: 3_600_000}, False),
     ],
-    ids=["nobody said", "all agree", "it is alone", "another is", "one of two", "unknown clock agrees", "no voter"],
+    ids=[
+        "no reports",
+        "all agree",
+        "local clock is the outlier",
+        "peer is the outlier",
+        "only reporting peer disagrees",
+        "unknown clock agrees",
+        "non-voter is ignored",
+    ],
 )
-def test_a_majority_has_the_same_time(ahead_ms: dict[NodeId, int | None], *, doubted: bool) -> None:
+def test_a_majority_has_the_same_time(ahead_ms: dict[NodeId, int | None], *, untrusted: bool) -> None:
     clocks = Clocks(N1)
     clocks.show(7, NOW_MS)
     for node, ahead in ahead_ms.items():
         clocks.heard(node, 0 if ahead is None else NOW_MS + ahead)
-    assert clocks.is_doubted((N1, N2, N3), 7, NOW_MS) is doubted
+    assert clocks.is_doubted((N1, N2, N3), 7, NOW_MS) is untrusted
 
 
 def test_a_clock_that_is_set_is_doubted_before_others_are_heard_again() -> None:

@@ -1,4 +1,4 @@
-"""Bugs of consensus that shipped elsewhere, each as the shortest history that shows it; the checker sees every step."""
+"""Minimal reproductions of consensus bugs that shipped in other Raft implementations."""
 
 import pytest
 
@@ -20,7 +20,7 @@ from durable_streams_cluster.raft import (
 )
 from tests.cluster.raft.cluster import Cluster, Packet
 from tests.cluster.raft.disk import Machine
-from tests.cluster.raft.history import (
+from tests.cluster.raft.scenarios import (
     ELECTION,
     N1,
     N2,
@@ -40,9 +40,9 @@ from tests.cluster.raft.history import (
 
 
 def test_an_entry_of_an_older_term_is_not_committed_by_counting() -> None:
-    """LogCabin #44, canonical/raft #220, PySyncObj #169, NATS #7955; paper, figure 8 (d).
+    """LogCabin #44, canonical/raft #220, PySyncObj #169, NATS #7955; Raft paper, figure 8 (d).
 
-    The entry of term 1 is on three of five, and yet n5, whose last entry is of term 2, may still be elected.
+    The entry of term 1 is on three of five nodes, but n5, whose last entry is from term 2, can still be elected.
     """
     world = cluster(5, noop=False)
     figure_8(world)
@@ -58,7 +58,7 @@ def test_an_entry_of_an_older_term_is_not_committed_by_counting() -> None:
 
 
 def test_an_entry_of_an_older_term_is_committed_with_one_of_the_own() -> None:
-    """Paper, figure 8 (e): then n5 can not be elected any more."""
+    """Raft paper, figure 8 (e): once the new entry commits, n5 can no longer be elected."""
     world = cluster(5, noop=False)
     figure_8(world)
     write(world, N1, "c")
@@ -74,7 +74,7 @@ def test_an_entry_of_an_older_term_is_committed_with_one_of_the_own() -> None:
 
 
 def test_a_follower_commits_no_further_than_what_the_message_verified() -> None:
-    """copycat #265, ScyllaDB #9965, ra #508: the rest of its log may be what another leader left there."""
+    """copycat #265, ScyllaDB #9965, ra #508: the rest of the follower's log may come from another leader."""
     world = cluster(5)
     elect(world, N1)
     write(world, N1, "a", "b")
@@ -98,7 +98,7 @@ def test_a_follower_commits_no_further_than_what_the_message_verified() -> None:
 
 
 def test_a_late_append_truncates_nothing_that_agrees_with_it() -> None:
-    """hashicorp/raft #113; still in PySyncObj 0.3.17: acknowledged entries disappear."""
+    """hashicorp/raft #113, also in PySyncObj 0.3.17: acknowledged entries disappeared."""
     world = cluster()
     elect(world, N1)
     write(world, N1, "a")
@@ -116,7 +116,7 @@ def test_a_late_append_truncates_nothing_that_agrees_with_it() -> None:
 
 @pytest.mark.parametrize("cache", [0, 10_000])
 def test_nothing_is_read_from_before_a_truncation(cache: int) -> None:
-    """CockroachDB #36353: the cache of entries still had those that another leader's had replaced."""
+    """CockroachDB #36353: the entry cache still held entries that another leader had overwritten."""
     world = cluster(5, cache=cache)
     elect(world, N1)
     only(world, N1)
@@ -133,7 +133,7 @@ def test_nothing_is_read_from_before_a_truncation(cache: int) -> None:
 
 
 def test_a_leader_that_steps_down_appends_nothing_in_the_new_term() -> None:
-    """camunda #5360: an entry of the new term by the old leader, beside the one of the new leader."""
+    """camunda #5360: the old leader appended an entry in the new leader's term."""
     world = cluster()
     elect(world, N1)
     core = world.nodes[N1].core
@@ -148,7 +148,7 @@ def test_a_leader_that_steps_down_appends_nothing_in_the_new_term() -> None:
 
 
 def test_an_acknowledgement_of_an_older_term_counts_for_nothing() -> None:
-    """PySyncObj 0.3.17 (``next_node_idx`` has no term): the entries it tells of were replaced since."""
+    """PySyncObj 0.3.17 (``next_node_idx`` has no term): the acknowledged entries were overwritten meanwhile."""
     world = cluster(5)
     elect(world, N1)
     only(world, N1, N3)
@@ -170,7 +170,7 @@ def test_an_acknowledgement_of_an_older_term_counts_for_nothing() -> None:
 
 
 def test_a_vote_that_comes_twice_is_one_vote() -> None:
-    """PySyncObj 0.3.17 (``votesCount += 1`` for each message): a leader by two votes of five."""
+    """PySyncObj 0.3.17 (``votesCount += 1`` for each message): a leader was elected by two of five voters."""
     world = cluster(5)
     only(world, N1, N2)
     for _ in range(2 * ELECTION):
@@ -189,7 +189,7 @@ def test_a_vote_that_comes_twice_is_one_vote() -> None:
 
 
 def test_a_vote_of_an_older_term_counts_for_nothing() -> None:
-    """As of acknowledgements: it was given for another election, and its giver may have voted for another since."""
+    """The vote belongs to an earlier election, and the voter may have voted for another candidate since."""
     world = cluster(5)
     only(world)
     for term in (1, 2):
@@ -211,7 +211,7 @@ def test_a_vote_of_an_older_term_counts_for_nothing() -> None:
 
 
 def test_an_answer_to_a_heartbeat_of_an_earlier_life_confirms_no_read() -> None:
-    """As of acknowledgements: rounds are counted anew after a restart, and only the term tells the lives apart."""
+    """Round numbers start again after a restart, so only the term distinguishes replies to an earlier run."""
     world = cluster()
     elect(world, N1)
     for token in ("a", "b", "c"):
@@ -233,7 +233,7 @@ def test_an_answer_to_a_heartbeat_of_an_earlier_life_confirms_no_read() -> None:
 
 
 def test_a_tail_of_another_leader_is_gone_with_a_snapshot() -> None:
-    """However long it is: it is not that the log reaches beyond the snapshot that makes it the leader's."""
+    """A log that extends beyond the snapshot is discarded too, because its length does not prove that it matches."""
     world = cluster(5, cache=0)
     elect(world, N1)
     only(world, N1)
@@ -250,7 +250,7 @@ def test_a_tail_of_another_leader_is_gone_with_a_snapshot() -> None:
 
 @pytest.mark.parametrize("synced", [True, False])
 def test_a_vote_survives_a_restart_or_was_never_given(synced: bool) -> None:
-    """PySyncObj #202 (fixed in 0.3.16), etcd #14143 and its kin: after a restart the same member voted once more."""
+    """PySyncObj #202 (fixed in 0.3.16), etcd #14143 and similar: a member voted again after a restart."""
     world = cluster()
     for _ in range(2 * ELECTION):
         world.tick(N1)
@@ -270,7 +270,7 @@ def test_a_vote_survives_a_restart_or_was_never_given(synced: bool) -> None:
 
 
 def test_a_vote_in_a_term_that_was_known_before_survives_too() -> None:
-    """The same bugs, where the term was stored some time before the vote."""
+    """A variant of the previous test in which the term is persisted before the vote."""
     world = cluster()
     forge(world, N3, N2, VoteReply(Term(4), Term(4), granted=False))
     world.turn(N2)
@@ -284,7 +284,7 @@ def test_a_vote_in_a_term_that_was_known_before_survives_too() -> None:
 
 
 def test_whatever_a_crash_leaves_each_entry_is_applied_once_to_the_state_it_left() -> None:
-    """etcd 3.5 post-mortem: the applied mark was saved apart from the data, and replicas went different ways."""
+    """etcd 3.5 post-mortem: the applied index was saved separately from the data, and replicas diverged."""
     for keep in range(12):
         world = cluster()
         elect(world, N1)
@@ -299,7 +299,7 @@ def test_whatever_a_crash_leaves_each_entry_is_applied_once_to_the_state_it_left
 
 
 def test_a_read_that_is_confirmed_in_the_turn_in_which_the_lead_is_lost_is_not_answered() -> None:
-    """etcd #20418, #21375: of two signals that were both there the wrong one was taken, and the read was stale."""
+    """etcd #20418, #21375: the confirmation won a race against the leader change, and the read was stale."""
     world = cluster()
     elect(world, N1)
     world.read(N1, "r")
@@ -315,7 +315,7 @@ def test_a_read_that_is_confirmed_in_the_turn_in_which_the_lead_is_lost_is_not_a
 
 
 def test_a_snapshot_older_than_what_is_applied_does_not_stop_replication() -> None:
-    """ra #508, its second half: the follower answered nothing that the leader could go on from."""
+    """ra #508, second part: the follower sent no reply from which the leader could resume."""
     world = cluster(cache=0)
     elect(world, N1)
     write(world, N1, "a", "b")
@@ -342,7 +342,7 @@ def _snapshot(world: Cluster, machine: Machine) -> InstallSnapshot:
 
 @pytest.mark.parametrize("newest_first", [False, True])
 def test_two_snapshots_before_the_first_is_written(newest_first: bool) -> None:
-    """etcd #18055: a panic; here the newer one is taken, in whichever order they come."""
+    """etcd #18055: this caused a panic. The newer snapshot must win, in either order of arrival."""
     world = cluster(cache=0)
     elect(world, N1)
     world.cut = {(N1, N3): True}
@@ -364,7 +364,7 @@ def test_two_snapshots_before_the_first_is_written(newest_first: bool) -> None:
 
 
 def test_a_group_of_one_leads_for_ever() -> None:
-    """KAFKA-16144: the only voter counted the quorum it had not heard from, and resigned."""
+    """KAFKA-16144: the only voter failed its own quorum check and resigned."""
     world = cluster(1)
     elect(world, N1)
     for _ in range(10 * ELECTION):
@@ -375,7 +375,7 @@ def test_a_group_of_one_leads_for_ever() -> None:
 
 
 def test_a_log_that_lost_what_it_acknowledged_is_no_short_log() -> None:
-    """NATS #7587: a truncated log was taken for one that is behind, and its owner voted and led."""
+    """NATS #7587: a node with a truncated log was treated as merely lagging, and it voted and became the leader."""
     world = cluster()
     elect(world, N1)
     write(world, N1, "a", "b", "c")
@@ -387,7 +387,7 @@ def test_a_log_that_lost_what_it_acknowledged_is_no_short_log() -> None:
         del node.disk.durable.entries[Index(number)]
     node.disk.durable.last = Index(2)
     node.disk.crash()
-    assert list(world.start(N2)) == [N1], "whoever led remembers, and refuses it"
-    # Whoever heard it nevertheless would not take it for one that is behind, either.
-    with pytest.raises(AssertionError, match="acknowledged log entry 4 and has 2: its disk was replaced"):
+    assert list(world.start(N2)) == [N1], "the leader has a watermark and rejects the node"
+    # Even if the node were admitted, it would fail an assertion instead of acting as a lagging follower.
+    with pytest.raises(AssertionError, match="acknowledged log entry 4, but its log ends at 2: its disk was replaced"):
         peace(world)

@@ -1,4 +1,4 @@
-"""The log as the core sees it: what is replaced, durable, released, and what the other side may have."""
+"""Tests for ``RaftLog``: durability tracking, caching, snapshots and conflict resolution."""
 
 import pytest
 from hypothesis import strategies as st
@@ -19,7 +19,7 @@ def at(term: int, index: int) -> EntryId:
 
 
 class Disk:
-    """A ``LogReader`` over a list."""
+    """An in-memory ``LogReader``."""
 
     def __init__(self, *entries: Entry) -> None:
         self.entries = {each.index: each for each in entries}
@@ -45,7 +45,7 @@ def indexes(entries: tuple[Entry, ...] | list[Entry] | None) -> list[int] | None
 
 
 def filled(*terms: int) -> RaftLog:
-    """A log in memory whose entries have these terms."""
+    """Return an in-memory log whose entries have these terms."""
     log = RaftLog(Disk(), NOTHING)
     log.merge([entry(index, term) for index, term in enumerate(terms, 1)])
     return log
@@ -99,7 +99,7 @@ def test_a_restart_hands_out_what_is_stored_and_not_applied_to_be_applied_but_no
 
 
 def test_a_log_that_was_compacted_away_goes_on_after_what_was_applied() -> None:
-    """As a node is that restarts behind a snapshot; it then leads, and somebody lacks everything."""
+    """This is the state of a node that restarts after a snapshot and then leads a follower with an empty log."""
     log = RaftLog(Disk(), at(2, 9))
     assert (log.newest, log.first) == (at(2, 9), 10)
     assert log.entries(Index(1), 100) is None
@@ -147,12 +147,12 @@ def test_what_is_read_from_the_disk_at_once_is_bounded(monkeypatch: pytest.Monke
     ]
 
 
-@pytest.mark.parametrize("wrong", [entry(1), entry(3), entry(2, 0)], ids=["again", "with a hole", "of an older term"])
-def test_an_entry_that_does_not_follow_is_refused(wrong: Entry) -> None:
+@pytest.mark.parametrize("invalid", [entry(1), entry(3), entry(2, 0)], ids=["duplicate", "gap", "older term"])
+def test_an_entry_that_does_not_follow_is_refused(invalid: Entry) -> None:
     log = RaftLog(Disk(), NOTHING)
     log.append(entry(1))
     with pytest.raises(AssertionError):
-        log.append(wrong)
+        log.append(invalid)
 
 
 def test_marks_do_not_pass_each_other() -> None:
@@ -163,7 +163,7 @@ def test_marks_do_not_pass_each_other() -> None:
 
 
 def test_a_hole_on_disk_is_refused() -> None:
-    with pytest.raises(AssertionError, match="no hole"):
+    with pytest.raises(AssertionError, match="has a gap"):
         RaftLog(Disk(entry(1), entry(3)), NOTHING)
 
 
@@ -171,7 +171,7 @@ def test_a_hole_on_disk_is_refused() -> None:
 
 
 def test_what_a_snapshot_replaced_is_not_read_from_the_disk_that_still_holds_it() -> None:
-    """The caller writes at the end of its turn; until then the disk shows the old log, maybe another leader's."""
+    """Until the caller writes the snapshot, the disk still has the old log, which may be another leader's."""
     disk = Disk(*map(entry, range(1, 8)))
     log = RaftLog(disk, at(1, 2))
     log.restore(at(3, 5))
@@ -182,7 +182,7 @@ def test_what_a_snapshot_replaced_is_not_read_from_the_disk_that_still_holds_it(
     log.commit_to(Index(6))
     log.mark_applied(Index(6))
     assert log.entries(Index(5), 100) is None
-    assert log.term_at(Index(5)) == 3, "who is just behind the snapshot needs no other one"
+    assert log.term_at(Index(5)) == 3, "a follower at the snapshot's index needs no further snapshot"
     log.check()
 
 
@@ -221,12 +221,12 @@ def test_only_a_conflict_truncates() -> None:
 def test_a_committed_entry_is_never_replaced() -> None:
     log = filled(1, 1, 2)
     log.commit_to(Index(2))
-    with pytest.raises(AssertionError, match="is committed, and a leader has another one"):
+    with pytest.raises(AssertionError, match="cannot truncate committed entry 2"):
         log.merge([entry(2, 3)])
 
 
 def test_an_old_write_that_ends_says_nothing_of_the_same_entry_written_again() -> None:
-    """ABA: 2/2 was handed over, replaced by 3/2, and restored; the first write of it ends."""
+    """ABA: index 2 is submitted and overwritten twice before its first write completes."""
     log = filled(1, 2)
     log.hand_out(1)
     log.merge([entry(2, 3)])
@@ -239,7 +239,7 @@ def test_an_old_write_that_ends_says_nothing_of_the_same_entry_written_again() -
 
 
 @pytest.mark.parametrize(
-    ("follower", "leader", "asked"),
+    ("follower", "leader", "probe_index"),
     [
         ((1, 1, 1), (1, 1, 1, 4, 4, 5), 6),
         ((1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3), (1, 1, 1, 4, 4, 5, 5, 6, 6, 6), 10),
@@ -250,27 +250,27 @@ def test_an_old_write_that_ends_says_nothing_of_the_same_entry_written_again() -
     ids=["short", "figure 7 f", "figure 7 e", "nothing in common", "empty"],
 )
 def test_hints_find_where_two_logs_part_within_a_round_per_term(
-    follower: tuple[int, ...], leader: tuple[int, ...], asked: int
+    follower: tuple[int, ...], leader: tuple[int, ...], probe_index: int
 ) -> None:
-    """Paper, figure 7."""
+    """Raft paper, figure 7."""
     ours, theirs = filled(*follower), filled(*leader)
     common = next((n for n, pair in enumerate(zip(follower, leader, strict=False)) if pair[0] != pair[1]), None)
     common = min(len(follower), len(leader)) if common is None else common
     rounds = 0
-    index = Index(asked)
+    index = Index(probe_index)
     while not ours.has(EntryId(theirs.term_at(index) or Term(0), index)):
         hint = ours.conflict_hint(EntryId(theirs.term_at(index) or Term(0), index))
         index = min(Index(index - 1), theirs.common(hint))
-        assert index >= common, "entries that both have are not skipped"
+        assert index >= common, "common entries must not be skipped"
         rounds += 1
     assert rounds <= len(set(follower)) + 1
 
 
-# ---------------------------------------------------------------------------------------- against a slow, obvious model
+# ----------------------------------------------------------------------------------------------------- model-based test
 
 
 class LogMachine(RuleBasedStateMachine):
-    """Whatever comes: what counts as durable is on the disk that has the first so many hand-overs, and no less."""
+    """Checks that the durable index is exactly the prefix of the log that survives any possible crash."""
 
     @initialize(terms=st.lists(st.integers(1, 2), max_size=4).map(sorted), applied=st.integers(0, 4))
     def start(self, terms: list[int], applied: int) -> None:
@@ -280,15 +280,15 @@ class LogMachine(RuleBasedStateMachine):
         done = EntryId(stored[self.applied - 1].term, Index(self.applied)) if self.applied else NOTHING
         self.log = RaftLog(self.disk, done, cache_bytes=300)
         self.model: dict[int, int] = dict(enumerate(terms, 1))
-        """The term at each index that is not behind a snapshot."""
+        """The term at each index after the last snapshot."""
         self.base = 0
         """The last snapshot's index."""
         self.before = 0
-        """What was committed when it came."""
+        """The commit index when that snapshot arrived."""
         self.term = 2
         self.number = 0
         self.images: list[tuple[dict[int, int], int]] = [(dict(self.model), 0)]
-        """After each hand-over: what the disk holds, and its snapshot."""
+        """The disk's entries and snapshot index after each Ready."""
         self.durable = 0
 
     @property
@@ -305,18 +305,18 @@ class LogMachine(RuleBasedStateMachine):
             self.log.append(entry(self.last + 1, self.term))
             self.model[self.last + 1] = self.term
 
-    @rule(back=st.integers(0, 4), known=st.integers(0, 4), fresh=st.integers(0, 3))
-    def merge(self, back: int, known: int, fresh: int) -> None:
-        """Some that are there already, then some of a new leader: now and then in conflict with what is behind."""
+    @rule(back=st.integers(0, 4), existing=st.integers(0, 4), new=st.integers(0, 3))
+    def merge(self, back: int, existing: int, new: int) -> None:
+        """Merge some existing entries, followed by entries of a new leader that may conflict with the tail."""
         start = max(self.log.committed, self.last - back) + 1
-        upto = min(self.last, start + known - 1)
+        upto = min(self.last, start + existing - 1)
         sent = [entry(index, self.model[index]) for index in range(start, upto + 1)]
-        if fresh:
+        if new:
             self.term += 1
-            sent += [entry(index, self.term) for index in range(upto + 1, upto + 1 + fresh)]
+            sent += [entry(index, self.term) for index in range(upto + 1, upto + 1 + new)]
         cut = self.log.merge(sent)
-        assert cut == (upto + 1 if fresh and upto < self.last else None)
-        if fresh:
+        assert cut == (upto + 1 if new and upto < self.last else None)
+        if new:
             self.model = {index: term for index, term in self.model.items() if index <= upto}
             self.model |= {each.index: each.term for each in sent}
 
@@ -363,7 +363,7 @@ class LogMachine(RuleBasedStateMachine):
             assert self.log.durable == bound
 
     def _holds(self, number: int) -> int:
-        """Up to where the log of now is on a disk that a crash leaves with so many hand-overs."""
+        """Return the last index of the current log that survives a crash after ``number`` durable writes."""
         image, base = self.images[number]
         if base != self.base:
             return self.before

@@ -1,4 +1,4 @@
-"""Who belongs: the steps between memberships, and histories with them whose bugs shipped elsewhere."""
+"""Tests for membership changes, including scenarios from bugs in other Raft implementations."""
 
 import pytest
 from hypothesis import given
@@ -29,7 +29,7 @@ from durable_streams_cluster.raft import (
 )
 from durable_streams_cluster.raft.membership import REMEMBERED, Memberships, decode, encode, voters_apart
 from tests.cluster.raft.disk import Batch, Disk
-from tests.cluster.raft.history import N1, N2, N3, N4, cluster, elect, forge, pass_time, peace, write
+from tests.cluster.raft.scenarios import N1, N2, N3, N4, cluster, elect, forge, pass_time, peace, write
 
 NAMES = [NodeId(f"n{number}") for number in range(1, 8)]
 names = st.sampled_from(NAMES)
@@ -75,7 +75,7 @@ def test_a_learner_joins_is_promoted_and_leaves() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "why"),
+    ("change", "rejection"),
     [
         (AddLearner(Member(N1, 1)), Objection.NOTHING),
         (AddLearner(Member(N1, 9)), Objection.NAME),
@@ -87,8 +87,8 @@ def test_a_learner_joins_is_promoted_and_leaves() -> None:
         (Readdress(N4, "host:1"), Objection.UNKNOWN),
     ],
 )
-def test_a_step_that_leads_nowhere_says_why(change: Change, why: Objection) -> None:
-    assert changed(three(), change) is why
+def test_a_step_that_leads_nowhere_says_why(change: Change, rejection: Objection) -> None:
+    assert changed(three(), change) is rejection
 
 
 def test_the_last_voter_stays_even_beside_learners() -> None:
@@ -144,11 +144,11 @@ def test_a_membership_is_the_newest_in_the_log_and_goes_with_its_entry() -> None
     assert (known.newest, known.newest_index) == (other, 0)
 
 
-# --------------------------------------------------------------------------------------------------------- histories
+# --------------------------------------------------------------------------------------------------------- scenarios
 
 
 def test_what_a_former_member_acknowledges_counts_for_nothing() -> None:
-    """NATS #7589: an acknowledgement of a member that was removed made an entry committed that one of two had."""
+    """NATS #7589: the ack of a removed member committed an entry that only one of two voters had."""
     world = cluster()
     elect(world, N1)
     world.cut = {}
@@ -164,7 +164,7 @@ def test_what_a_former_member_acknowledges_counts_for_nothing() -> None:
 
 
 def test_a_leader_that_removes_itself_leads_until_the_others_have_it() -> None:
-    """KAFKA-17608: a leader that removed itself ended in an error. Thesis 4.2.2."""
+    """KAFKA-17608: a leader that removed itself failed with an error. See thesis 4.2.2."""
     world = cluster()
     elect(world, N1)
     world.cut = {}
@@ -172,7 +172,7 @@ def test_a_leader_that_removes_itself_leads_until_the_others_have_it() -> None:
     world.cut = {link: True for link in world.links if N1 in link}
     world.change(N1, Remove(N1))
     world.settle()
-    assert world.nodes[N1].core.role is Role.LEADER, "its own disk is no majority of the two that stay"
+    assert world.nodes[N1].core.role is Role.LEADER, "the removal cannot commit without the two remaining voters"
     world.cut = {}
     world.settle()
     pass_time(world)
@@ -182,10 +182,10 @@ def test_a_leader_that_removes_itself_leads_until_the_others_have_it() -> None:
 
 
 def test_who_alone_has_the_entry_that_removes_it_may_still_be_elected() -> None:
-    """Thesis 4.2.2: of two, the leader removes itself, and stops before the other has the entry.
+    """Thesis 4.2.2: the leader of two removes itself and crashes before the other node has the entry.
 
-    Found by ``test_random``: the other cannot be elected without the vote of a node whose log is newer than its own,
-    and that one counted itself out.
+    Found by ``test_random``: the other node could not win the vote of the former leader, whose log was newer, and the
+    former leader did not campaign because it was no longer a voter.
     """
     world = cluster(2)
     elect(world, N2)
@@ -203,7 +203,7 @@ def test_who_alone_has_the_entry_that_removes_it_may_still_be_elected() -> None:
 
 
 def test_a_leader_with_learners_alone_counts_no_quorum() -> None:
-    """KAFKA-16144, with a learner that is away: the only voter has its majority at hand."""
+    """KAFKA-16144 with an unreachable learner: the only voter is a majority by itself."""
     world = cluster(1)
     elect(world, N1)
     world.join(N2)
@@ -213,11 +213,11 @@ def test_a_leader_with_learners_alone_counts_no_quorum() -> None:
     world.crash(N2)
     pass_time(world)
     assert world.leaders == [N1]
-    assert not world.marks["a majority was not heard from for an election timeout"]
+    assert not world.marks["quorum was not active for an election timeout"]
 
 
 def test_a_new_directory_does_not_take_the_place_of_the_one_before_it() -> None:
-    """A wiped node that joins anew finds in the log that its name was alone once: it led at once, by its own vote."""
+    """Regression: a wiped node rejoined, replayed a membership with its name as only voter, and elected itself."""
     alone = Membership((Member(N1, 1),))
     both = Membership((Member(N1, 1), Member(N2, 2, voter=False)))
     entries = tuple(
@@ -241,7 +241,7 @@ def test_a_new_directory_does_not_take_the_place_of_the_one_before_it() -> None:
 
 
 def test_an_empty_disk_neither_stands_nor_decides_a_vote() -> None:
-    """NATS #7038: a node that came back without its disk elected one that lacked what was committed."""
+    """NATS #7038: a node that returned with an empty disk elected a leader that lacked committed entries."""
     world = cluster()
     elect(world, N1, N2)
     write(world, N1, "a")
@@ -250,7 +250,7 @@ def test_an_empty_disk_neither_stands_nor_decides_a_vote() -> None:
     world.join(N4)
     world.cut = {link: True for link in world.links if N2 in link}
     pass_time(world)
-    assert world.leaders == [], "n3 lacks an entry, and n4, who would vote for it, is nobody"
+    assert world.leaders == [], "n3 lacks an entry, and the vote of the non-member n4 does not count"
     world.restart(N1)
     world.cut = {}
     world.names = (N1, N2, N3)

@@ -1,4 +1,4 @@
-"""One follower in its leader's eyes: probing, the window, and what is done when something was lost."""
+"""Tests for ``Progress``: probing, flow control and recovery from message loss."""
 
 import pytest
 from hypothesis import given
@@ -50,9 +50,9 @@ def test_a_rejection_moves_a_probe_back_to_what_both_may_have() -> None:
     progress = made()
     assert progress.rejected(Index(10), Index(4))
     assert progress.next == 5
-    assert not progress.rejected(Index(10), Index(3)), "it answers a probe of long ago"
+    assert not progress.rejected(Index(10), Index(3)), "the rejection is stale"
     assert progress.next == 5
-    assert progress.rejected(Index(4), Index(20)), "at least one back, whatever the hint says"
+    assert progress.rejected(Index(4), Index(20)), "the probe moves back by at least one, regardless of the hint"
     assert progress.next == 4
 
 
@@ -87,21 +87,21 @@ def test_the_window_has_a_limit_in_bytes_that_the_last_message_may_pass() -> Non
 
 
 def test_a_large_message_travels_alone() -> None:
-    """It has a stream of its own: what overtakes it is refused by the follower, and all is sent again."""
+    """A large message uses a separate stream. If another overtook it, everything would be rejected and resent."""
     progress = replicating(messages=10, size=10 * LONE_BYTES)
-    assert not progress.must_wait_alone(LONE_BYTES + 1), "nothing is under way"
+    assert not progress.must_wait_alone(LONE_BYTES + 1), "nothing is in flight"
     send(progress, 1)
     assert progress.must_wait_alone(LONE_BYTES + 1)
     assert not progress.must_wait_alone(LONE_BYTES)
     progress.acked(Index(11))
     send(progress, 1, LONE_BYTES + 1)
-    assert progress.paused, "nothing follows it"
+    assert progress.paused, "no message may follow a large one"
     progress.acked(Index(12))
     assert not progress.paused
 
 
 def test_a_large_message_is_not_taken_for_lost_by_heartbeats_that_overtake_it() -> None:
-    """It was sent again, as a whole, with each of them: 16 MiB three times to each follower."""
+    """Regression: each heartbeat reply caused a resend, so 16 MiB went to each follower three times."""
     progress = replicating(size=10 * LONE_BYTES)
     send(progress, 1, 4 * LONE_BYTES)
     for _ in range(3):
@@ -111,13 +111,13 @@ def test_a_large_message_is_not_taken_for_lost_by_heartbeats_that_overtake_it() 
         progress.tick(retries=False)
     for _ in range(2):
         progress.heard(newest(11))
-    assert progress.nudge, "a peer may have dropped it"
+    assert progress.nudge, "after the timeout, the peer may have dropped the message"
     progress.probe(Index(11))
     send(progress, 1, 4 * LONE_BYTES)
     progress.heard(newest(11))
     assert progress.paused
     progress.lost()
-    assert progress.paused, "whoever cannot be reached would be sent one after the other"
+    assert progress.paused, "an unreachable follower must not be probed in a busy loop"
     progress.heard(newest(11))
     assert not progress.paused
 
@@ -136,7 +136,7 @@ def test_an_answer_that_comes_late_or_twice_frees_nothing_more() -> None:
 def test_a_rejection_while_replicating_begins_a_probe_behind_what_is_known() -> None:
     progress = replicating(10)
     send(progress, 3)
-    assert not progress.rejected(Index(10), Index(5)), "what it answers is known to be there"
+    assert not progress.rejected(Index(10), Index(5)), "the rejected index is already known to match"
     assert progress.state is State.REPLICATE
     assert progress.rejected(Index(12), Index(11))
     assert (progress.state, progress.next, progress.paused) == (State.PROBE, 12, False)
@@ -151,7 +151,7 @@ def test_a_full_window_without_news_from_one_heartbeat_to_the_next_lets_a_questi
         send(progress, 1, size)
     progress.heard(newest(13))
     assert progress.nudge
-    assert progress.paused, "it may only be slow: it gets no more entries than before"
+    assert progress.paused, "the follower may only be slow, so the window stays full"
     progress.sent(Index(13), 0, Index(0))
     assert not progress.nudge
     assert progress.paused
@@ -174,7 +174,7 @@ def test_nothing_is_sent_to_who_waits_for_a_snapshot() -> None:
     assert progress.paused
     progress.heard(newest(12))
     assert not progress.rejected(Index(12), Index(11))
-    assert progress.acked(Index(11)), "a late answer is news, but what follows it may be gone"
+    assert progress.acked(Index(11)), "a late ack advances the match index, but later entries may be compacted"
     assert (progress.state, progress.paused) == (State.SNAPSHOT, True)
     progress.check()
 
@@ -184,7 +184,7 @@ STEPS = st.lists(
         st.tuples(st.just("sent"), st.integers(1, 3), st.integers(0, 60)),
         st.tuples(st.just("acked"), st.integers(0, 30), st.just(0)),
         st.tuples(st.just("rejected"), st.integers(0, 30), st.integers(0, 30)),
-        st.tuples(st.just("heard"), st.integers(0, 30), st.just(0)),
+        st.tuples(st.just("heartbeat"), st.integers(0, 30), st.just(0)),
         st.tuples(st.just("probe"), st.integers(1, 30), st.just(0)),
         st.tuples(st.just("snapshot"), st.just(0), st.just(0)),
     ),
@@ -205,7 +205,7 @@ def test_whatever_is_heard_the_invariants_hold_and_what_is_known_never_shrinks(
             progress.acked(Index(min(number, max(progress.next - 1, match))))
         elif what == "rejected":
             progress.rejected(Index(number), Index(other))
-        elif what == "heard":
+        elif what == "heartbeat":
             progress.heard(newest(number))
         elif what == "probe":
             progress.probe(Index(number))

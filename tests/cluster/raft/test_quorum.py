@@ -1,4 +1,4 @@
-"""Majorities, against counting every way there is."""
+"""Tests that compare the quorum arithmetic with brute-force counting."""
 
 from itertools import combinations, product
 

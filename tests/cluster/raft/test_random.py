@@ -1,4 +1,7 @@
-"""Random schedules: every fault at once, then peace, in which the cluster must come back; a seed replays it."""
+"""Randomized tests: inject all kinds of faults, heal them, and check that the cluster recovers.
+
+A seed reproduces a schedule.
+"""
 
 from collections import Counter
 from random import Random
@@ -26,11 +29,11 @@ EACH_SEEN = (
     "truncation",
     "transfer",
     "snapshot installed",
-    "a majority was not heard from for an election timeout",
-    "the disk does not finish what was written",
+    "quorum was not active for an election timeout",
+    "disk write stalled",
     "append rejected",
     "read failed",
-    "read answered",
+    "read confirmed",
     "disk full",
     "restart",
     "AddLearner",
@@ -41,20 +44,20 @@ EACH_SEEN = (
 
 
 class Schedule:
-    """One world and the chance that drives it."""
+    """One cluster and the seeded random schedule that drives it."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         size = self.random.choice((3, 3, 5))
         self.jitter = self.random.choice((2, 4, 8))
-        """Below what election timeouts differ: the less, the more members stand at once."""
+        """The range of the election timeout jitter, in ticks. A smaller range causes more split votes."""
         self.cluster = Cluster(size, SETTINGS, lambda _, below: self.random.randrange(min(self.jitter, below)))
         self.cluster.lazy = self.random.random() < 0.4
         self.slow: dict[NodeId, bool] = {}
-        """Whose clock hardly runs: a paused machine."""
+        """The nodes whose clocks rarely tick, like those of paused machines."""
         self.count = 0
         self.lossy = self.random.random() < 0.7
-        """Whether this world's messages are lost, doubled and overtaken, or only late."""
+        """Whether messages are also lost, duplicated and reordered, rather than only delayed."""
         churn = self.random.choice((0, 0, 0.4, 1.5))
         actions = {
             self.all_tick: 30,
@@ -89,9 +92,9 @@ class Schedule:
             self._elected()
         for action in self.random.choices(self.actions, self.weights, k=STEPS):
             action()
-        self.cluster.trace.append("-- peace")
+        self.cluster.trace.append("-- heal")
         self.heal()
-        self.cluster.marks["read answered"] += self.cluster.checker.answered
+        self.cluster.marks["read confirmed"] += self.cluster.checker.answered
         self.cluster.marks["committed"] += self.cluster.checker.top
         return self.cluster.marks
 
@@ -110,7 +113,7 @@ class Schedule:
                 self.cluster.tick(name)
 
     def hop(self) -> None:
-        """Some links deliver some, and most members do a part of what they owe."""
+        """Deliver a few messages on each link, and let most members do part of their pending work."""
         for link, packets in self.cluster.links.items():
             for _ in range(min(len(packets), self.random.randrange(5))):
                 self.cluster.deliver(link)
@@ -159,7 +162,7 @@ class Schedule:
         return name, self.cluster.nodes[name].core.membership
 
     def grow(self) -> None:
-        """A node joins, or one that could not yet is added."""
+        """Add a learner: a new node, or one whose earlier attempt to join did not complete."""
         if (leading := self._leading()) is None:
             return
         leader, membership = leading
@@ -172,12 +175,12 @@ class Schedule:
             self.cluster.change(leader, AddLearner(Member(self.random.choice(asking))))
 
     def promote(self) -> None:
-        """However far behind it is: that is unwise, and not wrong."""
+        """Promote a learner regardless of its lag, which is unwise but must be safe."""
         if (leading := self._leading()) is not None and leading[1].learners:
             self.cluster.change(leading[0], Promote(self.random.choice(leading[1].learners)))
 
     def shrink(self) -> None:
-        """Anybody, the leader too."""
+        """Remove any member, possibly the leader."""
         if (leading := self._leading()) is not None and len(leading[1].members) > 2:
             self.cluster.change(leading[0], Remove(self.random.choice(leading[1].nodes)))
 
@@ -198,7 +201,7 @@ class Schedule:
         return self.random.choice(list(self.cluster.links))
 
     def cut(self) -> None:
-        """One way, one pair, or all around one member."""
+        """Cut one direction of a link, both directions, all links of a member, or all its outgoing links."""
         one, other = self._link()
         around = self.random.choice([one, *self.cluster.leaders])
         cut = self.random.choice(
@@ -227,7 +230,7 @@ class Schedule:
         self.slow[self.random.choice(self.cluster.leaders or self.cluster.names)] = True
 
     def behead(self) -> None:
-        """A leader writes what at most one other gets, and is gone."""
+        """Let a leader replicate to at most one follower, and then crash or isolate it."""
         if not self.cluster.leaders:
             return
         name = self.random.choice(self.cluster.leaders)
@@ -257,16 +260,16 @@ class Schedule:
             self.cluster.unreachable(one, other)
 
     def fill(self) -> None:
-        """A disk runs full, or has room again."""
+        """Set a random disk pressure on one node."""
         if (name := self._one()) is not None:
             room = self.random.choice(list(Room))
             self.cluster.marks["disk full"] += room is Room.NONE
             self.cluster.nodes[name].core.know_room(room)
 
-    # ----------------------------------------------------------------------------------------------------------- peace
+    # -------------------------------------------------------------------------------------------------------- recovery
 
     def heal(self) -> None:
-        """All faults end: within a bound there is one leader, it commits, and all logs are the same."""
+        """End all faults, and assert that within a bounded time one leader commits and all logs converge."""
         self.mend()
         self.go_on()
         self.jitter = SETTINGS.election_ticks
@@ -275,12 +278,12 @@ class Schedule:
             if name not in self.cluster.up:
                 self.cluster.restart(name)
             self.cluster.nodes[name].core.know_room(Room.PLENTY)
-        self._time(SETTINGS.election_ticks)  # Who leads may still give up for what happened before.
+        self._time(SETTINGS.election_ticks)  # The leader may still step down because of earlier faults.
         leader = self._elected()
         self._time(2 * SETTINGS.election_ticks)
-        assert self._elected() is leader, "in peace the lead stays where it is"
-        made = self.cluster.propose(leader.name, b"peace")
-        self.cluster.read(leader.name, "peace")
+        assert self._elected() is leader, "leadership must be stable without faults"
+        made = self.cluster.propose(leader.name, b"final")
+        self.cluster.read(leader.name, "final")
         self._time(4 * SETTINGS.heartbeat_ticks)
         assert self.cluster.checker.top == made.index
         members = leader.core.membership
@@ -292,7 +295,7 @@ class Schedule:
             assert node.core.log.applied == made.index
 
     def _elected(self) -> Node:
-        """Who leads, once all agree."""
+        """Wait until all members agree on one leader, and return it."""
         for _ in range(10 * SETTINGS.election_ticks):
             leaders = self.cluster.leaders
             members = self.cluster.nodes[leaders[-1]].core.membership.nodes if leaders else ()
@@ -300,10 +303,10 @@ class Schedule:
             if len(leaders) == 1 and follow == {leaders[0]} and self.cluster.nodes[leaders[0]].core.may_propose:
                 return self.cluster.nodes[leaders[0]]
             self._time(1)
-        raise AssertionError("no leader in peace")
+        raise AssertionError("no leader was elected without faults")
 
     def _time(self, ticks: int) -> None:
-        """All clocks run, and all is delivered."""
+        """Run all clocks for ``ticks`` ticks, and deliver all messages."""
         for _ in range(ticks):
             self.cluster.settle()
             self.all_tick()
@@ -328,7 +331,7 @@ def test_any_schedule_is_safe_and_peace_brings_the_cluster_back(request: pytest.
         print(f"{mark}: {marks[mark]}, in {worlds[mark]} worlds")
     if one is None:
         missing = [mark for mark in EACH_SEEN if not marks[mark]]
-        assert not missing, f"no schedule came to: {missing}"
+        assert not missing, f"no schedule covered: {missing}"
 
 
 def test_the_same_seed_gives_the_same_trace() -> None:

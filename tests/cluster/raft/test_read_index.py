@@ -1,4 +1,4 @@
-"""Reads that wait for a round: shared, in order, and never answered by anything older than they are."""
+"""Tests for the read index queue: shared rounds, ordering and stale acknowledgements."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,11 +12,11 @@ THREE, FIVE = (LEADER, A, B), (LEADER, A, B, C, D)
 
 def test_reads_that_come_together_share_a_round() -> None:
     reads = ReadQueue()
-    assert not reads.begin(Index(7)), "nobody waits"
+    assert not reads.begin(Index(7)), "no read is queued"
     reads.add("one")
     reads.add("two")
     assert reads.begin(Index(7))
-    assert not reads.begin(Index(8)), "nobody new"
+    assert not reads.begin(Index(8)), "no new read is queued"
     assert reads.answered(LEADER, THREE) == []
     reads.heard(A, reads.round)
     assert reads.answered(LEADER, THREE) == [("one", 7), ("two", 7)]
@@ -24,7 +24,7 @@ def test_reads_that_come_together_share_a_round() -> None:
 
 
 def test_an_answer_to_an_older_round_says_nothing_of_a_newer_read() -> None:
-    """It may have been given before the read was asked, and another may lead since."""
+    """The ack may predate the read, and another leader may have been elected since."""
     reads = ReadQueue()
     reads.add("old")
     reads.begin(Index(3))
@@ -38,7 +38,7 @@ def test_an_answer_to_an_older_round_says_nothing_of_a_newer_read() -> None:
 
 
 def test_an_answer_to_a_newer_round_answers_all_older_ones() -> None:
-    """So a heartbeat that was lost costs only the time to the next."""
+    """A lost heartbeat therefore delays a read only until the next heartbeat."""
     reads = ReadQueue()
     for number, token in enumerate("abc", 1):
         reads.add(token)
@@ -70,11 +70,11 @@ def test_a_leader_that_is_alone_is_its_own_majority() -> None:
 
 def test_what_is_dropped_comes_back_once_and_old_answers_mean_nothing_afterwards() -> None:
     reads = ReadQueue()
-    reads.add("begun")
+    reads.add("started")
     reads.begin(Index(1))
-    reads.add("fresh")
+    reads.add("queued")
     reads.heard(A, reads.round + 5)
-    assert reads.drop() == ["begun", "fresh"]
+    assert reads.drop() == ["started", "queued"]
     assert reads.drop() == []
     reads.add("next")
     reads.begin(Index(2))
@@ -85,7 +85,7 @@ ACTIONS = st.lists(
     st.one_of(
         st.just(("add", A, 0)),
         st.just(("begin", A, 0)),
-        st.tuples(st.just("heard"), st.sampled_from(FIVE), st.integers(0, 4)),
+        st.tuples(st.just("ack"), st.sampled_from(FIVE), st.integers(0, 4)),
     ),
     max_size=40,
 )
@@ -93,7 +93,7 @@ ACTIONS = st.lists(
 
 @given(ACTIONS)
 def test_against_asking_each_read_by_itself(actions: list[tuple[str, NodeId, int]]) -> None:
-    """Of each read: its index is that of the moment its round began, and a majority answered this round or later."""
+    """Each read gets the commit index at the start of its round, once a majority acks that round or a later one."""
     reads, waiting, begun = ReadQueue(), [], []
     heard: dict[NodeId, int] = {}
     got, asked = [], 0

@@ -1,4 +1,4 @@
-"""Old images of a disk are found out, and lawful lives are not taken for them."""
+"""Tests that stale data directories are detected and that valid restarts are accepted."""
 
 from random import Random
 
@@ -44,11 +44,11 @@ def acknowledged(term: int, match: int) -> AppendReply:
     return AppendReply(Term(term), Index(match))
 
 
-# --- What is shown, and what is forgotten.
+# --- Watermarks.
 
 
 @pytest.mark.parametrize(
-    ("message", "shown"),
+    ("message", "expected"),
     [
         (AppendReply(T3, Index(7)), Shown(T3, Index(7))),
         (AppendReply(T3, Index(7), rejected=True), Shown(T3)),
@@ -64,17 +64,17 @@ def acknowledged(term: int, match: int) -> AppendReply:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_a_message_tells_of_a_disk(message: Message, shown: Shown) -> None:
-    assert shown_by(message, own_entry=True) == shown
+def test_what_a_message_tells_of_a_disk(message: Message, expected: Shown) -> None:
+    assert shown_by(message, own_entry=True) == expected
 
 
 def test_an_entry_of_an_older_term_is_not_shown() -> None:
-    """It may be cut by a leader of this term yet; what counts for a commit is behind the first one of the term."""
+    """This term's leader may still truncate such an entry. Only entries from its first one onward commit by count."""
     assert shown_by(AppendReply(T3, Index(7)), own_entry=False) == Shown(T3)
 
 
 @pytest.mark.parametrize(
-    ("term", "last", "forgotten"),
+    ("term", "last", "rolled_back"),
     [
         (3, "3/7", False),
         (3, "3/8", False),
@@ -85,10 +85,19 @@ def test_an_entry_of_an_older_term_is_not_shown() -> None:
         (4, "2/1", False),
         (4, "4/5", False),
     ],
-    ids=["all", "more", "less", "a tail that was cut", "an older term", "later", "cut by a later leader", "and grown"],
+    ids=[
+        "same entry",
+        "later entry",
+        "earlier entry",
+        "tail from before truncation",
+        "older term",
+        "later term",
+        "truncated by later leader",
+        "truncated and extended by later leader",
+    ],
 )
-def test_what_has_forgotten_that_it_had_entry_7_of_term_3(term: int, last: str, *, forgotten: bool) -> None:
-    assert has_forgotten(begun(1, term, last), Shown(T3, Index(7))) == forgotten
+def test_what_has_forgotten_that_it_had_entry_7_of_term_3(term: int, last: str, *, rolled_back: bool) -> None:
+    assert has_forgotten(begun(1, term, last), Shown(T3, Index(7))) == rolled_back
 
 
 def test_a_term_alone_is_forgotten_by_an_older_one_only() -> None:
@@ -97,7 +106,7 @@ def test_a_term_alone_is_forgotten_by_an_older_one_only() -> None:
     assert not has_forgotten(begun(1, 0, "0/0"), NOTHING_SHOWN)
 
 
-# --- Lives.
+# --- The detector.
 
 
 def test_what_a_life_shows_is_held_against_the_next_and_not_against_itself() -> None:
@@ -108,10 +117,10 @@ def test_what_a_life_shows_is_held_against_the_next_and_not_against_itself() -> 
     assert lives.objection(N3, 33, first) is None, "another connection of the same process"
     assert lives.objection(N3, 33, begun(2, 3, "3/7")) is None
     assert lives.objection(N3, 33, begun(3, 3, "3/6")) == (
-        "the data directory of n3 is an older image of itself: it had term 3 and its entry 7, and has begun with "
-        "term 3 and entry 6 of term 3"
+        "the data directory of n3 was rolled back to an older copy: it had reached term 3 and durable index 7, "
+        "but started with term 3 and last index 6 (from term 3)"
     )
-    assert lives.objection(N3, 33, first) is None, "a greeting of the first that was long under way"
+    assert lives.objection(N3, 33, first) is None, "a delayed handshake of the first run"
 
 
 def test_a_life_is_judged_once_whatever_it_learns_later() -> None:
@@ -121,7 +130,7 @@ def test_a_life_is_judged_once_whatever_it_learns_later() -> None:
     old = begun(2, 2, "2/2")
     said = lives.objection(N3, 33, old)
     assert said is not None
-    assert "it had term 3 and its entry 7, and has begun with term 2 and entry 2 of term 2" in said
+    assert "it had reached term 3 and durable index 7, but started with term 2 and last index 2 (from term 2)" in said
     lives.heard(N3, acknowledged(4, 9), own_entry=True)
     assert lives.objection(N3, 33, old) == said
 
@@ -148,14 +157,14 @@ def test_memory_is_bounded() -> None:
     for number in range(MAX_REMEMBERED + 1):
         lives.objection(NodeId(f"m{number}"), 1, begun(1, 0, "0/0"))
         lives.heard(NodeId(f"m{number}"), acknowledged(3, 7), own_entry=True)
-    assert lives.objection(NodeId("m0"), 1, begun(2, 0, "0/0")) is None, "the oldest is forgotten"
+    assert lives.objection(NodeId("m0"), 1, begun(2, 0, "0/0")) is None, "the oldest peer was evicted"
     assert lives.objection(NodeId(f"m{MAX_REMEMBERED}"), 1, begun(2, 0, "0/0")) is not None
     for life in range(10, 10 + MAX_LIVES):
         assert lives.objection(NodeId(f"m{MAX_REMEMBERED}"), 1, begun(life, 3, "3/7")) is None
-    assert lives.objection(NodeId(f"m{MAX_REMEMBERED}"), 1, begun(2, 3, "3/7")) is None, "its verdict was forgotten"
+    assert lives.objection(NodeId(f"m{MAX_REMEMBERED}"), 1, begun(2, 3, "3/7")) is None, "the verdict was evicted"
 
 
-# --- Cores that greet each other.
+# --- Detection in a cluster.
 
 
 def cluster(size: int, seed: int = 1) -> Cluster:
@@ -165,7 +174,7 @@ def cluster(size: int, seed: int = 1) -> Cluster:
 
 
 def leading(world: Cluster, name: NodeId) -> None:
-    """Let ``name`` lead."""
+    """Make ``name`` the leader."""
     for _ in range(20):
         world.advance(8)
         if world.leaders == [name]:
@@ -186,7 +195,7 @@ def test_a_follower_that_forgot_what_it_acknowledged_is_refused_by_the_leader() 
     world.propose(N1, b"acknowledged")
     world.advance(4)
     world.crash(N3)
-    assert list(world.put_back(N3, image)) == [N1], "n2 has never heard how far n3 is"
+    assert list(world.put_back(N3, image)) == [N1], "n2 has never seen an acknowledgement from n3"
 
 
 def test_a_leader_that_forgot_what_it_counted_is_refused_by_all() -> None:
@@ -245,7 +254,7 @@ def test_an_image_that_holds_all_that_was_shown_is_no_other_than_a_restart() -> 
 
 
 def test_a_follower_whose_log_a_later_leader_cut_is_not_refused_by_the_earlier_one() -> None:
-    """From ``raft.rollback_detection``: n1 slept while it happened, and knows of more than n3 has now."""
+    """The example in ``raft.rollback_detection``: n1 is paused, and its watermark exceeds the truncated log of n3."""
     world = cluster(5)
     leading(world, N1)
     world.cut |= {link: True for link in world.links if N1 in link and N3 not in link}
@@ -268,18 +277,18 @@ def test_a_follower_whose_log_a_later_leader_cut_is_not_refused_by_the_earlier_o
     assert world.nodes[N1].core.term < world.nodes[N3].begun.term
 
 
-# --- Any history.
+# --- Randomized histories.
 
 
 class History:
-    """A cluster that writes while members are killed, leaders change, and disks of a minority are put back."""
+    """A random workload with crashes, leader changes, and disk rollbacks on a minority of the members."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         self.world = cluster(self.random.choice((3, 3, 5)), seed)
         self.images: dict[NodeId, list[Image]] = {name: [] for name in self.world.names}
         self.forgot: list[NodeId] = []
-        """Whose disk has been put back, and was refused: it never comes back under its name."""
+        """The nodes that were rolled back and rejected. They never rejoin under the same name."""
         self.accepted = 0
 
     def run(self) -> None:
@@ -301,7 +310,7 @@ class History:
         raise AssertionError("no leader")
 
     def copy(self) -> None:
-        """Also in the midst of something: of what is durable then."""
+        """Save an image of a node's durable state, possibly while work is in progress."""
         name = self.random.choice(self.world.up)
         for other in self.world.up:
             if self.random.random() < 0.3:
@@ -309,7 +318,7 @@ class History:
         self.images[name].append(image_of(self.world, name))
 
     def restart(self) -> None:
-        """Killed, some writes lost with the power, and started: no process that remembers less, but this one's own."""
+        """Crash and restart a node, losing some unsynced writes. Only this node loses its watermarks."""
         name = self.random.choice(self.world.up)
         self.world.crash(name, self.random.randrange(4))
         if self.random.random() < 0.5:
@@ -318,7 +327,7 @@ class History:
         self.world.restart(name)
 
     def _forget_images(self) -> None:
-        """A process has ended, and what it remembered is gone: see ``test_who_was_restarted``."""
+        """Discard the saved images, whose rollback may be undetectable now that a node has lost its watermarks."""
         for images in self.images.values():
             images.clear()
 
@@ -330,12 +339,12 @@ class History:
         self.world.advance(self.random.randrange(12))
 
     def put_back(self) -> None:
-        """At most a minority's, all told; those that were refused are out, as their own processes see to."""
+        """Roll back one node, at most a minority in total. A rejected node stops, as the real process does."""
         names = [name for name in self.world.up if self.images[name]]
         if not names or 2 * (len(self.forgot) + 1) >= len(self.world.names):
             return
         name, world = self.random.choice(names), self.world
-        world.advance(8)  # What it holds is heard of.
+        world.advance(8)  # Let the peers update their watermarks.
         before = world.nodes[name].disk.durable
         held = [index for index, term in world.checker.chosen.items() if before.holds(EntryId(term, index))]
         promised = before.hard_state.term
@@ -345,8 +354,8 @@ class History:
         image = self.random.choice(self.images[name])
         refused = world.put_back(name, image)
         lacks = [index for index in held if not image.holds(EntryId(world.checker.chosen[index], index))]
-        assert refused or not lacks, f"nobody noticed that {name} forgot {lacks}"
-        assert refused or image.hard_state.term == promised, f"nobody noticed that {name} forgot term {promised}"
+        assert refused or not lacks, f"undetected rollback: {name} lost entries {lacks}"
+        assert refused or image.hard_state.term == promised, f"undetected rollback: {name} lost term {promised}"
         if refused:
             world.crash(name)
             self.forgot.append(name)
@@ -367,5 +376,5 @@ def test_images_of_a_minority_are_found_out_whenever_they_lack_anything(request:
             raise
         forgot += len(history.forgot)
         accepted += history.accepted
-    print(f"{forgot} images were refused, {accepted} lacked nothing")
+    print(f"{forgot} images were rejected, {accepted} were up to date")
     assert one is not None or forgot

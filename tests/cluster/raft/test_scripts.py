@@ -1,9 +1,9 @@
-"""Scripts over a cluster: who is told what, and all that follows, in the field's terms.
+"""Data-driven Raft tests, like etcd's interaction tests. The scripts are in ``testdata``.
 
-A script begins with ``cluster SIZE``, with settings if it wants. After each command the member concerned does all that
-it owes, and what it said is printed; with ``cluster SIZE manual`` a script asks for each hand-over, sync and
-application by itself. ``settle`` delivers everything and prints what is not a message. Election timeouts differ by
-four ticks from one member to the next; ``n1`` has the shortest, 10.
+A script starts with ``cluster SIZE`` and optional settings. After each command, the affected member processes all its
+pending work, and its messages and events are printed. With ``cluster SIZE manual``, the script requests each Ready,
+fsync and apply explicitly. ``settle`` delivers all messages and prints only events. The election timeout of ``n1`` is
+10 ticks, and each further member adds 4 ticks, modulo 10. Entries are printed as term/index.
 """
 
 from pathlib import Path
@@ -25,25 +25,11 @@ from durable_streams_cluster.raft import (
 from tests.cluster.raft.cluster import Cluster, Link, describe, describe_members, show
 from tests.support.datadriven import Command, run_script, scripts
 
-SETTINGS = Settings(heartbeat_ticks=3, election_ticks=10, stall_ticks=20)
-SHORT = {
-    "message": "message_bytes",
-    "messages": "window_messages",
-    "bytes": "window_bytes",
-    "apply": "apply_bytes",
-    "cache": "cache_bytes",
-}
-SIZES = {
-    "message_bytes": 100,
-    "window_messages": 64,
-    "window_bytes": 1000,
-    "apply_bytes": 1000,
-    "cache_bytes": 10_000,
-}
+DEFAULT_LIMITS = {"message": 100, "messages": 64, "bytes": 1000, "apply": 1000, "cache": 10_000}
 
 
 class Script:
-    """Handles the commands, one method each."""
+    """Runs script commands. Each command has a ``do_`` method."""
 
     cluster: Cluster
     manual: bool
@@ -57,11 +43,19 @@ class Script:
         return str(output)
 
     def do_cluster(self, command: Command) -> str:
-        """``cluster 3``, ``cluster 1 manual``, ``cluster 3 message=20 messages=2 bytes=50 apply=10 cache=0``."""
+        """Create the cluster: ``cluster 1 manual`` or ``cluster 3 message=20 messages=2 bytes=50 apply=10 cache=0``."""
         self.manual = command.flag("manual")
-        sizes = {full: command.number(short, SIZES[full]) for short, full in SHORT.items()}
-        times = {name: getattr(SETTINGS, name) for name in ("heartbeat_ticks", "election_ticks", "stall_ticks")}
-        settings = Settings(**times, **sizes)
+        limits = {name: command.number(name, default) for name, default in DEFAULT_LIMITS.items()}
+        settings = Settings(
+            heartbeat_ticks=3,
+            election_ticks=10,
+            stall_ticks=20,
+            message_bytes=limits["message"],
+            window_messages=limits["messages"],
+            window_bytes=limits["bytes"],
+            apply_bytes=limits["apply"],
+            cache_bytes=limits["cache"],
+        )
         size = int(command.word())
         self.cluster = Cluster(
             size, settings, lambda name, below: 4 * (int(name[1:]) - 1) % below, noop=not self.manual
@@ -84,14 +78,14 @@ class Script:
             self._done(name)
 
     def do_propose(self, command: Command) -> str | None:
-        """``propose n1 a b c``; ``propose n1 noop``; ``size=100`` makes each so long."""
+        """Propose entries: ``propose n1 a b c`` or ``propose n1 noop``. ``size=100`` pads each to 100 bytes."""
         name = self._node(command)
         size = command.number("size", 0)
         made = []
         for data in command.words():
             kind = EntryKind.NOOP if data == "noop" else EntryKind.COMMANDS
             if not self.cluster.nodes[name].core.may_propose:
-                return "refused"
+                return "dropped"
             made.append(self.cluster.propose(name, b"" if data == "noop" else data.encode().ljust(size, b"."), kind))
         self._done(name)
         return "\n".join([*map(show, made), *self.cluster.trace])
@@ -108,16 +102,18 @@ class Script:
         self._done(name)
 
     def do_join(self, command: Command) -> None:
-        """``join n4``: an empty node starts."""
+        """Start an empty node: ``join n4``."""
         self.cluster.join(NodeId(command.word()))
 
     def _change(self, leader: NodeId, change: Change) -> str:
         made = self.cluster.change(leader, change)
         self._done(leader)
-        return f"refused: {made.value}" if isinstance(made, Objection) else "\n".join([show(made), *self.cluster.trace])
+        if isinstance(made, Objection):
+            return f"rejected: {made.value}"
+        return "\n".join([show(made), *self.cluster.trace])
 
     def do_add(self, command: Command) -> str:
-        """``add n1 n4``: the leader n1 takes n4 as a learner."""
+        """Add a learner: ``add n1 n4`` makes the leader n1 add n4."""
         return self._change(self._node(command), AddLearner(Member(NodeId(command.word()))))
 
     def do_promote(self, command: Command) -> str:
@@ -127,7 +123,7 @@ class Script:
         return self._change(self._node(command), Remove(NodeId(command.word())))
 
     def do_members(self, command: Command) -> str:
-        """What is in force at the members named."""
+        """Print the effective membership of the named nodes."""
         names = [NodeId(word) for word in command.words()]
         return "\n".join(f"{name} has {describe_members(self.cluster.nodes[name].core.membership)}" for name in names)
 
@@ -137,11 +133,11 @@ class Script:
         self._done(name)
 
     def do_compact(self, command: Command) -> None:
-        """``compact n1 5``: the entries before the fifth leave the log."""
+        """Compact the log: ``compact n1 5`` removes the entries before index 5."""
         self.cluster.compact(self._node(command), Index(int(command.word())))
 
     def do_crash(self, command: Command) -> None:
-        """Writes under way are lost, or ``after NUMBER`` reached the disk though nobody heard."""
+        """Crash a node and lose its unsynced writes. With ``after SEQ``, the writes up to that Ready survive."""
         after = command.flag("after")
         name = self._node(command)
         keep = self.cluster.nodes[name].disk.batches_to(int(command.word())) if after else 0
@@ -153,15 +149,15 @@ class Script:
         self.cluster.restart(self._node(command))
 
     def do_stall(self, command: Command) -> None:
-        """The disk of a member finishes nothing from now on."""
+        """Stop a member's disk from completing writes."""
         self.cluster.nodes[self._node(command)].stalled = True
 
-    def do_go_on(self, command: Command) -> None:
+    def do_resume(self, command: Command) -> None:
         name = self._node(command)
         self.cluster.nodes[name].stalled = False
         self._done(name)
 
-    # ------------------------------------------------------------------------------------------------------ by hand
+    # -------------------------------------------------------------------------------------------------- manual mode
 
     def do_ready(self, command: Command) -> str:
         ready = self.cluster.ready(self._node(command))
@@ -182,7 +178,7 @@ class Script:
     # ------------------------------------------------------------------------------------------------------ the network
 
     def _links(self, command: Command) -> list[Link]:
-        """``n1>n2``; ``n1<>n2`` both ways; ``n1`` all of its links; ``n1>`` and ``>n1`` one way; nothing: all."""
+        """Select links: ``n1>n2``, ``n1<>n2`` (both ways), ``n1>`` (outgoing), ``>n1`` (incoming), ``n1``, or all."""
         links = list(self.cluster.links)
         word = command.word("")
         left, arrow, right = word.partition(">")
@@ -194,9 +190,9 @@ class Script:
         return [link for link in links if left in ("", link[0]) and right in ("", link[1])]
 
     def do_deliver(self, command: Command) -> None:
-        """``deliver n1>n2``: all that is under way there; ``count=1`` the first of it; ``place=2`` only the third."""
-        alone = command.has("place")
-        place, count = command.number("place", 0), command.number("count", 0)
+        """Deliver the messages on the selected links. ``count=1`` delivers the first, and ``position=2`` the third."""
+        alone = command.has("position")
+        place, count = command.number("position", 0), command.number("count", 0)
         for link in self._links(command):
             for _ in range(1 if alone else count or len(self.cluster.links[link])):
                 self.cluster.deliver(link, place)
@@ -204,40 +200,40 @@ class Script:
             self._done(name)
 
     def do_drop(self, command: Command) -> None:
-        place, count = command.number("place", 0), command.number("count", 0)
+        place, count = command.number("position", 0), command.number("count", 0)
         for link in self._links(command):
             for _ in range(count or len(self.cluster.links[link])):
                 self.cluster.drop(link, place)
 
     def do_duplicate(self, command: Command) -> None:
-        """Put the first message of a link (or ``place=N``) behind the others again."""
-        place = command.number("place", 0)
+        """Append a copy of a link's first message, or of the one at ``position=N``, to its queue."""
+        place = command.number("position", 0)
         for link in self._links(command):
             self.cluster.duplicate(link, place)
 
     def do_cut(self, command: Command) -> None:
         self.cluster.cut |= dict.fromkeys(self._links(command), True)
 
-    def do_mend(self, _: Command) -> None:
+    def do_reconnect(self, _: Command) -> None:
         self.cluster.cut.clear()
 
-    def do_under_way(self, command: Command) -> str:
+    def do_in_flight(self, command: Command) -> str:
         links = self._links(command)
         return "\n".join(f"{a}>{b} {describe(each.message)}" for a, b in links for each in self.cluster.links[a, b])
 
-    # ----------------------------------------------------------------------------------------------------- all together
+    # ---------------------------------------------------------------------------------------------------- whole cluster
 
     def do_settle(self, _: Command) -> str:
         self.cluster.settle()
         return self._news()
 
     def do_time(self, command: Command) -> str:
-        """``time 10``: everybody's clock ticks, and everything is delivered after each."""
+        """Advance all clocks: ``time 10`` runs 10 ticks and delivers all messages after each."""
         self.cluster.advance(int(command.word()))
         return self._news()
 
     def do_elect(self, command: Command) -> str:
-        """Only this member's clock runs until it leads; then everything is delivered."""
+        """Tick only this member, delivering all messages, until it becomes the leader."""
         name = self._node(command)
         for _ in range(3 * self.cluster.settings.election_ticks):
             self.cluster.tick(name)
@@ -250,7 +246,7 @@ class Script:
         return "\n".join(line for line in self.cluster.trace if ">" not in line.split(" ", 1)[0])
 
     def do_state(self, command: Command) -> str:
-        """Of the members named, or all."""
+        """Print the state of the named members, or of all members."""
         names = [NodeId(word) for word in command.words()] or list(self.cluster.names)
         return "\n".join(self._state(name) for name in names)
 
@@ -266,12 +262,12 @@ class Script:
         more += [
             f"{peer}:{each.state.value},match={each.match},next={each.next}" for peer, each in status.followers.items()
         ]
-        more += ["reads"] if core.is_up_to_date_at(log.applied) else []
+        more += ["readable"] if core.is_up_to_date_at(log.applied) else []
         return f"{name} {core.role.value} t{core.term} {marks} {' '.join(more)}".rstrip()
 
 
 def _writes(ready: Ready) -> list[str]:
-    lines = [f"number {ready.number}"] if ready.must_sync else []
+    lines = [f"ready_seq {ready.number}"] if ready.must_sync else []
     if ready.hard_state is not None:
         lines.append(f"store term={ready.hard_state.term} vote={ready.hard_state.vote}")
     lines += [f"store {entry.term}/{entry.index} {entry.data.decode()}".rstrip() for entry in ready.entries]

@@ -82,7 +82,7 @@ def deleted_policy(it: Target) -> str:
     assert let_in == "404", f"it was to be believed first: {let_in}"
     it.policy.write_text(before)
     return patiently(
-        lambda: it.ask("GET", "/v1/stream/fixed", token), "401 unauthenticated: it is not a token that is known here"
+        lambda: it.ask("GET", "/v1/stream/fixed", token), "401 unauthenticated: unknown or malformed token"
     )
 
 

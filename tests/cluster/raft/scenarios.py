@@ -1,4 +1,4 @@
-"""Short histories by hand: who is elected by whom, who hears whom, and what arrives late."""
+"""Helpers for hand-written scenarios: elections, partitions and delayed messages."""
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import EntryId, Message, Role, Settings
@@ -9,13 +9,13 @@ ELECTION = 10
 
 
 def cluster(size: int = 3, *, noop: bool = True, cache: int = 10_000) -> Cluster:
-    """Members that all stand after the longest timeout: only who is told to."""
+    """Return a cluster in which every member has the longest election timeout, so that the test picks the leader."""
     settings = Settings(heartbeat_ticks=3, election_ticks=ELECTION, stall_ticks=1000, cache_bytes=cache)
     return Cluster(size, settings, lambda _, below: below - 1, noop=noop)
 
 
 def elect(world: Cluster, name: NodeId, *voters: NodeId) -> None:
-    """``name`` is elected by these (all others), and hears from nobody else until the links are mended."""
+    """Elect ``name`` with these voters (default: all others). All links outside this group stay cut."""
     voters = voters or tuple(each for each in world.up if each != name)
     party = {name, *voters}
     world.cut = {link: True for link in world.links if not party.issuperset(link)}
@@ -35,7 +35,7 @@ def elect(world: Cluster, name: NodeId, *voters: NodeId) -> None:
 
 
 def only(world: Cluster, *names: NodeId) -> None:
-    """Only links among these are open."""
+    """Cut all links except those among these nodes."""
     world.cut = {link: True for link in world.links if not set(names).issuperset(link)}
 
 
@@ -46,7 +46,7 @@ def write(world: Cluster, name: NodeId, *data: str) -> None:
 
 
 def forge(world: Cluster, sender: NodeId, to: NodeId, *messages: Message) -> None:
-    """Messages that the sender could have sent, and that arrive now, in one turn."""
+    """Deliver messages that the sender could have sent, all before the recipient's next ``Ready``."""
     world.turn(to)
     world.cut.pop((sender, to), None)
     for message in messages:
@@ -60,7 +60,7 @@ def log(world: Cluster, name: NodeId) -> str:
 
 
 def pass_time(world: Cluster) -> None:
-    """All clocks run for some election timeouts."""
+    """Run all clocks for several election timeouts."""
     for _ in range(4 * ELECTION):
         for name in world.up:
             world.tick(name)
@@ -68,7 +68,7 @@ def pass_time(world: Cluster) -> None:
 
 
 def peace(world: Cluster) -> None:
-    """All links work: one leader, and all logs and states are the same."""
+    """Restore all links, and assert that there is one leader and that all logs and states converge."""
     world.cut = {}
     pass_time(world)
     assert len(world.leaders) == 1
@@ -79,7 +79,7 @@ def peace(world: Cluster) -> None:
 
 
 def figure_8(world: Cluster) -> None:
-    """Paper, figure 8 (thesis 3.7), up to (c): n1 leads again, and a majority has an entry of its first term."""
+    """Play figure 8 of the Raft paper (thesis 3.7) up to (c): n1 leads again, and a majority has its old entry."""
     elect(world, N1)
     only(world, N1, N2)
     write(world, N1, "a")

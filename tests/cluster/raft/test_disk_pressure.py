@@ -1,4 +1,4 @@
-"""A follower whose disk is full takes nothing and is only behind; a leader sends it nothing, and knows who has room."""
+"""Tests for replication under disk pressure, and for backpressure from a follower's apply backlog."""
 
 from random import Random
 
@@ -22,7 +22,7 @@ SETTINGS = Settings(heartbeat_ticks=2, election_ticks=8, stall_ticks=14, cache_b
 
 
 def led(size: int = 3) -> Cluster:
-    """n1 leads."""
+    """Return a cluster whose leader is n1."""
     random = Random(1)
     world = Cluster(size, SETTINGS, lambda _, below: random.randrange(below))
     for _ in range(30):
@@ -50,7 +50,7 @@ def test_it_takes_no_entries_and_the_others_commit() -> None:
 def test_a_leader_that_knows_sends_it_nothing() -> None:
     world = led()
     world.nodes[N3].core.know_room(Room.NONE)
-    world.propose(N1, b"refused")
+    world.propose(N1, b"dropped")
     world.settle()
     sent = len(sent_entries(world, N3))
     for _ in range(10):
@@ -61,7 +61,7 @@ def test_a_leader_that_knows_sends_it_nothing() -> None:
 
 
 def test_a_leader_is_elected_and_serves_where_no_disk_has_room() -> None:
-    """Its first entry, and who belongs, are no more than the votes that are written anyway."""
+    """No-op and membership entries need no more space than the votes that are written in any case."""
     world = led()
     for name in (N1, N2, N3):
         world.nodes[name].core.know_room(Room.NONE)
@@ -80,7 +80,7 @@ def test_a_leader_is_elected_and_serves_where_no_disk_has_room() -> None:
 
 
 def test_what_was_refused_with_it_does_not_keep_an_entry_that_does_not_grow() -> None:
-    """They came in one message, or one behind the other: what went into the window is missed at once."""
+    """The no-op is dropped together with a command in the same window, and the leader resends it separately."""
     world = led()
     for name in (N2, N3):
         world.nodes[name].core.know_room(Room.NONE)
@@ -99,14 +99,14 @@ def test_commands_are_sent_to_it_where_a_majority_has_no_room_and_only_little() 
     for name in (N2, N3):
         world.nodes[name].core.know_room(Room.NONE)
     world.advance(2 * SETTINGS.heartbeat_ticks)
-    made = [world.propose(N1, body) for body in (b"little", b"little", bytes(SCANT_BYTES + 1), b"behind")]
+    made = [world.propose(N1, body) for body in (b"small", b"small", bytes(SCANT_BYTES + 1), b"after")]
     asked: list[list[int]] = []
     step = world.nodes[N2].core.step
 
     def watch(sender: NodeId, message: Message) -> None:
         if isinstance(message, AppendEntries):
             asked.append([each.index for each in message.entries])
-            world.nodes[N2].core.know_room(Room.LOW)  # as the caller says, which looks at each
+            world.nodes[N2].core.know_room(Room.LOW)  # The real caller sets the pressure for each message.
         step(sender, message)
         world.nodes[N2].core.know_room(Room.NONE)
 
@@ -118,7 +118,7 @@ def test_commands_are_sent_to_it_where_a_majority_has_no_room_and_only_little() 
 
 def test_it_keeps_its_leader_and_what_it_has_can_be_read() -> None:
     world = led()
-    world.propose(N1, b"had")
+    world.propose(N1, b"stored")
     world.advance(6)
     world.nodes[N3].core.know_room(Room.NONE)
     term = world.nodes[N1].core.term
@@ -131,7 +131,7 @@ def test_it_keeps_its_leader_and_what_it_has_can_be_read() -> None:
 
 
 def test_a_follower_that_does_not_come_to_apply_takes_no_more_until_it_does() -> None:
-    """It held all that it was sent in memory."""
+    """Regression: such a follower kept all received entries in memory."""
     world = led()
     held = world.nodes[N3].core.log
     for _ in range(50):
@@ -141,10 +141,10 @@ def test_a_follower_that_does_not_come_to_apply_takes_no_more_until_it_does() ->
         for link in [link for link, packets in world.links.items() if packets]:
             while world.links[link]:
                 world.deliver(link)
-        world.ready(N3)  # and nothing of it is applied
+        world.ready(N3)  # Nothing is applied.
         world.sync(N3)
     assert SETTINGS.backlog_bytes < held.backlog_bytes <= SETTINGS.backlog_bytes + 20_000
-    assert world.nodes[N1].core.log.committed >= world.nodes[N1].core.log.last - 1, "the others go on"
+    assert world.nodes[N1].core.log.committed >= world.nodes[N1].core.log.last - 1, "the others keep committing"
     world.advance(20)
     assert held.applied == held.last == world.nodes[N1].core.log.last
     assert held.backlog_bytes == 0
@@ -177,7 +177,7 @@ def test_one_that_needs_a_snapshot_is_sent_none_before_there_is_room() -> None:
 
 
 def test_what_an_empty_message_asks_is_answered_on_a_full_disk() -> None:
-    """So a new leader knows how far it is."""
+    """A new leader needs this reply to learn the follower's match index."""
     world = led()
     world.nodes[N3].core.know_room(Room.NONE)
     core = world.nodes[N3].core
@@ -187,7 +187,7 @@ def test_what_an_empty_message_asks_is_answered_on_a_full_disk() -> None:
 
 
 @pytest.mark.parametrize(
-    ("size", "rooms", "silent", "lacks"),
+    ("size", "pressures", "crashed", "expected"),
     [
         (3, {}, (), False),
         (3, {N2: Room.LOW}, (), False),
@@ -204,14 +204,14 @@ def test_what_an_empty_message_asks_is_answered_on_a_full_disk() -> None:
     ],
 )
 def test_whether_too_few_have_room(
-    size: int, rooms: dict[NodeId, Room], silent: tuple[NodeId, ...], *, lacks: bool
+    size: int, pressures: dict[NodeId, Room], crashed: tuple[NodeId, ...], *, expected: bool
 ) -> None:
     world = led(size)
-    for name, room in rooms.items():
-        world.nodes[name].core.know_room(room)
+    for name, pressure in pressures.items():
+        world.nodes[name].core.know_room(pressure)
     world.advance(SETTINGS.heartbeat_ticks)
-    for name in silent:
+    for name in crashed:
         world.crash(name)
     world.advance(2 * SETTINGS.election_ticks + 2)
-    assert world.nodes[N1].core.lacks_room == lacks
-    assert not any(world.nodes[name].core.lacks_room for name in world.up if name != N1), "only a leader knows"
+    assert world.nodes[N1].core.lacks_room == expected
+    assert not any(world.nodes[name].core.lacks_room for name in world.up if name != N1), "always false on followers"
