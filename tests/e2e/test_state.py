@@ -39,8 +39,8 @@ import sys
 from durable_streams_client.cli.main import main
 from durable_streams_cluster.features.state import compactor
 
-assert compactor.SETTLED_MS > 1000
-compactor.SETTLED_MS = 1000
+assert compactor.MIN_EVENT_AGE_MS > 1000
+compactor.MIN_EVENT_AGE_MS = 1000
 sys.exit(main())
 """
 HERE = Path(__file__).parent

@@ -132,7 +132,7 @@ def play_all(people: People, servers: dict[str, Server], gateways: list[GatewayS
     for seed in SEEDS:
         with dying(servers, seed) as killed:
             words = asyncio.run(play(people, gateways, seed, f"{where}-{seed}"))
-        merges = sum(each.process.errors.count("merged __ds") for each in servers.values() if each.process)
+        merges = sum(each.process.errors.count("compacted document") for each in servers.values() if each.process)
         print(f"{where}, seed {seed}: {words} words of 12; killed: {' '.join(killed)}; merged so far: {merges}")
 
 
@@ -190,7 +190,7 @@ def test_killed_while_it_merges(tmp_path: Path, capsys: pytest.CaptureFixture[st
                     time.sleep(0.02)  # A client's pause: the server is dead, or starting.
 
     def merges() -> int:
-        return (tmp_path / "stderr.log").read_text(errors="replace").count("merged __ds")
+        return (tmp_path / "stderr.log").read_text(errors="replace").count("compacted document")
 
     server.start()
     threads = [threading.Thread(target=write, args=[number]) for number in range(1, 1 + WRITERS)]

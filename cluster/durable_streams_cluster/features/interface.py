@@ -56,7 +56,7 @@ class NodeContext(Context[Config, LocalStreams]):
 
     group: GroupHandle
     base_url: Callable[[], str]
-    """Returns the URL prefix of streams on this node, or an empty string if it is unknown."""
+    """Callback that returns the URL prefix of streams on this node, or an empty string if it is unknown."""
 
 
 @dataclass(frozen=True, kw_only=True)

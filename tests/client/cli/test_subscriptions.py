@@ -67,13 +67,13 @@ def test_one_is_shown_changed_and_deleted(run: Run) -> None:
     assert name in [each["id"] for each in json.loads(run("sub", "list", "-o", "json")[1])]
     assert run("sub", "delete", name) == (0, "", "")
     code, _, said = run("sub", "show", name)
-    assert (code, said) == (3, f"durable-streams: error: there is no subscription '{name}'\n")
+    assert (code, said) == (3, f"durable-streams: error: subscription '{name}' does not exist\n")
 
 
 def test_what_cannot_be(run: Run) -> None:
     assert run("sub", "create", "x", "a*")[0] == 1
-    assert "an asterisk is a whole segment" in run("sub", "create", "x", "a*")[2]
-    assert "may not be asked" in run("sub", "create", "x", "a", "--webhook", "http://127.0.0.1/")[2]
+    assert "a wildcard must be a whole segment" in run("sub", "create", "x", "a*")[2]
+    assert "is not allowed by webhooks.allow" in run("sub", "create", "x", "a", "--webhook", "http://127.0.0.1/")[2]
     assert run("sub")[0] == 2
     assert run("sub", "work")[0] == 2
     assert run("sub", "work", "x", "--wake-stream", "y")[0] == 2

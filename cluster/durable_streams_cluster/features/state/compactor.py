@@ -1,9 +1,11 @@
-"""Compaction: of streams of change events (Durable State) whose policy wants it, what is void is left out.
+"""Compaction of state streams (Durable State) that have the ``compact-state`` policy.
 
-The leader does it, one stream at a time, and gives way to all else. It learns the newer part of a stream, as far as
-that is a minute old and its rows fit into memory, then writes down what is left of that and of all before
-(``streams.compaction``). It does so when there is as much new as was left, so that each event is written down some two
-times in the long run.
+The leader compacts one stream at a time and yields frequently to other work. It first indexes the uncompacted events
+that are at least a minute old, as far as the index fits in memory. It then rewrites the prefix of the stream up to that
+point without the superseded events (``streams.compaction``).
+
+A stream is compacted when its new data is at least as large as its compacted prefix, so each event is rewritten about
+twice on average.
 """
 
 import asyncio
@@ -23,56 +25,65 @@ from durable_streams_cluster.streams import compaction, retention
 from durable_streams_cluster.streams.commands import Kept
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
-SETTLED_MS = 60_000
-"""What is younger is left alone: whoever waits for a change of his own to arrive finds it."""
-LEARNED_BYTES = 32 * MIB
-"""What may be learned at a time takes so much memory: some hundred thousand rows."""
+MIN_EVENT_AGE_MS = 60_000
+"""Minimum age of an event before it is compacted, so that a client that waits for its own write still sees it."""
+MAX_INDEX_BYTES = 32 * MIB
+"""Memory budget for the index of one compaction. It holds on the order of 100,000 rows."""
 REMEMBERED = 10_000
 SLICE = 50
-"""Streams that are looked at before the loop gets its turn."""
+"""Number of streams to check before yielding to the event loop."""
 AGAIN_MS = 60_000
-"""After one that did not come to an end."""
+"""Delay before an aborted compaction is retried."""
 
 log = logging.getLogger(__name__)
 
 
 def _can_be(meta: StreamMeta) -> bool:
-    """Whether the stream can be compacted at all."""
+    """Return whether a stream is eligible: it holds JSON data, is not a fork and has no forks."""
     return meta.is_json and not meta.forks and meta.parent is None and meta.head < meta.tail
 
 
 def _new(meta: StreamMeta, upto: int) -> int:
-    """Bytes up to there that were not compacted yet."""
+    """Return the number of bytes before position ``upto`` that have not been compacted yet."""
     return upto - max(meta.head, meta.own_start)
 
 
 def _left(meta: StreamMeta) -> int:
-    """Bytes that were left by the last time."""
+    """Return the size of the prefix that the previous compaction produced."""
     return meta.base.size if meta.base is not None else 0
 
 
 class _Beginning:
-    """The beginning of a stream, and what is left of it."""
+    """Computation of the compacted prefix of one stream."""
 
     def __init__(self, view: StreamReader, ref: StreamRef, meta: StreamMeta) -> None:
         self._view, self._ref, self._meta = view, ref, meta
         self._news = max(meta.head, meta.own_start)
-        """What comes behind was not compacted yet."""
+        """Byte position at which the uncompacted data starts."""
         self._void = Void()
         self._may_move = True
-        """So far, only events would be read twice by who stands between where they were and where they come."""
+        """Whether the records of the current pass can safely move to later positions.
+
+        A reader between the old and the new position of a record reads it twice. That is harmless for change events,
+        but not for other messages.
+        """
 
     async def learn(self, upto: int) -> int:
-        """Learn what is new up to there (bytes); returns how far that was possible."""
+        """Index the uncompacted events up to byte position ``upto``. Return the position reached within the budget."""
         async for end, body in appends(self._view, self._ref, self._meta, self._news, upto):
             for _ in self._void.learn(body):
                 await asyncio.sleep(PAUSE_S)
-            if self._void.size >= LEARNED_BYTES:
+            if self._void.size >= MAX_INDEX_BYTES:
                 return end
         return upto
 
     async def head(self, old: int, upto: int) -> int:
-        """Where the stream can begin, so that deletions before are left out: at ``old`` (bytes); as of ``Compact``."""
+        """Decide whether the deletions before byte position ``expired_upto`` can be dropped.
+
+        Returns:
+            The value for ``Compact.head``: ``expired_upto`` if deletions are dropped and the stream now starts there, 0
+            if they must be kept, or -1 if there are none.
+        """
         if not old:
             return 0
         async for each in self.rest(old, upto):
@@ -81,7 +92,10 @@ class _Beginning:
         return old if self._void.forgot else -1
 
     async def rest(self, head: int, upto: int) -> AsyncIterator[Kept]:
-        """What is left of each append up to ``upto``; from ``head`` on, if that is not 0."""
+        """Yield the surviving messages of each append up to byte position ``upto``.
+
+        If ``head`` is not 0, deletions before it are dropped and the surviving records are placed after it.
+        """
         self._void.begin(head)
         self._may_move = True
         behind = head
@@ -97,7 +111,7 @@ class _Beginning:
 
 
 class Compaction:
-    """Of the streams that a node leads."""
+    """Leader task that compacts state streams."""
 
     def __init__(self, group: GroupHandle, policies: Policies) -> None:
         self._group = group
@@ -106,12 +120,12 @@ class Compaction:
         self._beginnings = Beginnings(group)
         self._walk = Walk(self._view, policies.compacted)
         self._rests: dict[StreamRef, tuple[int, int]] = {}
-        """Of streams that are left alone: until they have grown so far (bytes), or it is so late (cluster ms)."""
+        """Streams to skip until their tail reaches a position (bytes) or a deadline passes (cluster time, ms)."""
         self.puzzled = 0
-        """So often a stream held what this was not made for."""
+        """Number of compactions that failed with an unexpected exception."""
 
     async def round(self) -> None:
-        """Compact those that are due among the next ones."""
+        """Check the next batch of streams and compact those that are due."""
         for number, path in enumerate(self._walk.next(), 1):
             ref = self._view.find(path)
             meta = self._view.meta(ref) if ref is not None else None
@@ -126,20 +140,20 @@ class Compaction:
         after = self._policies.of(path).compact_state
         if after is None or not _can_be(meta) or (meta.tail < grown and now_ms < until_ms):
             if meta.draft is not None:
-                self._beginnings.give_up(path, ref)  # Another leader began it, and does not go on.
+                self._beginnings.give_up(path, ref)  # Discard the unfinished compaction of an earlier leader.
             return
         if _new(meta, meta.tail) < max(after, _left(meta)):
             return
         try:
-            await self._compact(path, ref, meta, max(after, _left(meta)), now_ms - SETTLED_MS)
+            await self._compact(path, ref, meta, max(after, _left(meta)), now_ms - MIN_EVENT_AGE_MS)
         except StorageError:
             raise
         except (Changed, ClusterError) as error:
-            log.info("%s is not compacted now: %s", path, error)
+            log.info("state compaction aborted", extra={"fields": {"path": path, "error": str(error)}})
             self._beginnings.give_up(path, ref)
             self._rest(ref, keys.MAX_U64, now_ms + AGAIN_MS)
-        except Exception:  # Whatever a stream holds, it ends no leader.
-            log.exception("%s is not compacted", path)
+        except Exception:  # The content of a stream must never crash the leader.
+            log.exception("state compaction failed", extra={"fields": {"path": path}})
             self.puzzled += 1
             self._rest(ref, keys.MAX_U64, keys.MAX_U64)
 
@@ -150,11 +164,11 @@ class Compaction:
         self._rests[ref] = grown, until_ms
 
     async def _upto(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:
-        """Where the appends end that are old enough; the tail, if all are."""
+        """Return the end position of the appends that were stored before ``before_ms``. It may be the tail."""
         looking = retention.cut_by_age(self._view, ref, meta, before_ms)
         while True:
             if not is_there(self._view, ref, meta):
-                raise Changed("it is gone, or was trimmed")
+                raise Changed("stream was deleted or trimmed")
             try:
                 next(looking)
             except StopIteration as cut:
@@ -162,20 +176,26 @@ class Compaction:
             await asyncio.sleep(0)
 
     async def _compact(self, path: str, ref: StreamRef, meta: StreamMeta, worth: int, before_ms: int) -> None:
-        """Do it, if there are ``worth`` bytes that are old enough."""
+        """Compact a stream if at least ``min_bytes`` of its uncompacted data were stored before ``before_ms``."""
         old = upto = await self._upto(ref, meta, before_ms)
         if upto == meta.tail:
-            upto = retention.last_begins(self._view, ref, meta)  # The last one of all stays where it is.
+            upto = retention.last_begins(self._view, ref, meta)  # The last append is never compacted.
         if _new(meta, upto) < worth:
             if old == meta.tail:
-                self._rest(ref, meta.tail + 1, keys.MAX_U64)  # Nothing changes until it grows.
+                self._rest(ref, meta.tail + 1, keys.MAX_U64)  # Checking again is pointless until the stream grows.
             return
         beginning = _Beginning(self._view, ref, meta)
         upto = await beginning.learn(upto)
         if _new(meta, upto) < _left(meta):
-            log.warning("%s has too many rows to be compacted: see compact-state in docs/state.md", path)
+            log.warning(
+                "stream has too many rows to compact; see compact-state in docs/state.md",
+                extra={"fields": {"path": path}},
+            )
             self._rest(ref, meta.tail + _left(meta), keys.MAX_U64)
             return
-        head = await beginning.head(compaction.old_deletions(meta.base, before_ms + SETTLED_MS), upto)
+        head = await beginning.head(compaction.old_deletions(meta.base, before_ms + MIN_EVENT_AGE_MS), upto)
         left = await self._beginnings.write(path, ref, meta, beginning.rest(max(head, 0), upto), upto, before_ms, head)
-        log.info("compacted %s: of %d bytes, %d are left", path, upto - meta.head, left)
+        log.info(
+            "compacted state stream",
+            extra={"fields": {"path": path, "bytes_before": upto - meta.head, "bytes_after": left}},
+        )

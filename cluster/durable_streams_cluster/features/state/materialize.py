@@ -1,7 +1,7 @@
-"""What the change events of a stream come to (Durable State): the rows that are there after them. Pure.
+"""Validation of change events (Durable State) and their materialization into rows, without I/O.
 
-An event changes the fields that its value has, and leaves the others, whatever its operation is: so does the library of
-browsers.
+An insert, update or upsert sets the fields that its value contains and leaves the other fields of the row unchanged.
+This matches the behaviour of the JavaScript client.
 """
 
 import json
@@ -22,19 +22,22 @@ class _Headers(msgspec.Struct, gc=False):
 
 
 class Event(msgspec.Struct, gc=False):
-    """A change, whose ``headers`` have an operation, or a control message, whose have none."""
+    """A change event if ``headers`` has an operation, and otherwise a control message."""
 
     headers: _Headers
     type: str = ""
     key: str = ""
     value: msgspec.Raw = msgspec.Raw(b"null")
-    """JSON."""
+    """The value as undecoded JSON."""
 
 
 MOST_LENIENT = 256 * 1024
-"""Bytes of an append of which each message is looked at: of one with millions that would take seconds."""
+"""Maximum size of an append that is validated message by message after strict decoding has failed.
+
+That slow path would take seconds for an append with millions of messages.
+"""
 MOST_FIELDS = 20_000
-"""Of a value that is looked into."""
+"""Maximum number of fields in a value that is decoded. It is estimated by counting commas."""
 Fields = dict[str, msgspec.Raw]
 
 _event = msgspec.json.Decoder(Event).decode
@@ -58,26 +61,30 @@ _strict = msgspec.json.Decoder(list[_Strict]).decode
 
 
 def check(body: bytes) -> None:
-    """Raise ValueError, which says where: a message of this append is no event that a browser goes on behind."""
+    """Check that every message of an append is an event that the JavaScript client can process.
+
+    Raises:
+        ValueError: A message is invalid. The error text gives its location.
+    """
     try:
         events = _strict(b"[%b]" % body)
     except (msgspec.DecodeError, RecursionError) as error:
         if len(body) <= MOST_LENIENT and all(_is_sound(bytes(each)) for part in messages(body) for each in part):
-            return  # With half a character, which JavaScript writes.
+            return  # The decoder failed only on lone surrogates, which JavaScript can produce.
         raise ValueError(str(error)) from None
     for number, event in enumerate(events):
         if event.headers.operation is msgspec.UNSET:
             if event.headers.control is msgspec.UNSET:
-                raise ValueError(f"neither an operation nor a control - at `$[{number}].headers`")
+                raise ValueError(f"missing `operation` or `control` - at `$[{number}].headers`")
             continue
         if not (event.type and event.key):
-            raise ValueError(f"a change has a type and a key - at `$[{number}]`")
+            raise ValueError(f"`type` and `key` are required - at `$[{number}]`")
         if event.headers.operation != "delete" and bytes(memoryview(event.value)[:1]) != b"{":
-            raise ValueError(f"a row is an object - at `$[{number}].value`")
+            raise ValueError(f"row value must be an object - at `$[{number}].value`")
 
 
 def _is_sound(message: bytes) -> bool:
-    """The same of one message, whose text may have halves of characters."""
+    """Return whether one message is a valid event, allowing lone surrogates in its strings."""
     if _is_wide(message) or read_event(message) is None:
         return False
     try:
@@ -93,7 +100,7 @@ def _is_sound(message: bytes) -> bool:
 
 
 class TooWide(ValueError):
-    """A value has more fields than anybody looks at."""
+    """A value that exceeds ``MAX_FIELDS``."""
 
 
 def _is_wide(text: bytes) -> bool:
@@ -101,7 +108,7 @@ def _is_wide(text: bytes) -> bool:
 
 
 def read_event(message: bytes) -> Event | None:
-    """The event that a message is; None if it is none."""
+    """Decode a message as an event. Return None if it is not one."""
     if b'"headers"' not in message and b"\\" not in message:
         return None
     event: Event | None
@@ -122,7 +129,7 @@ def read_event(message: bytes) -> Event | None:
 
 
 def _leniently(message: bytes) -> Event | None:
-    """An event with what JavaScript writes and UTF-8 cannot say: half a character, as an escape."""
+    """Decode an event that may contain escaped lone surrogates, which JavaScript allows but UTF-8 does not."""
     if _is_wide(message):
         return None
     try:
@@ -138,14 +145,18 @@ def _leniently(message: bytes) -> Event | None:
 
 
 def fields_of(value: msgspec.Raw) -> Fields | None:
-    """The fields of an object of JSON, each as it was written; None of anything else. Raises TooWide."""
+    """Return the fields of a JSON object with their values undecoded, or None if the value is not an object.
+
+    Raises:
+        TooManyFieldsError: The object exceeds ``MAX_FIELDS``.
+    """
     if bytes(memoryview(value)[:1]) != b"{":
         return None
     if _is_wide(bytes(value)):
-        raise TooWide(f"a value has more than {MOST_FIELDS} fields, or as many things within")
+        raise TooWide(f"a row value has more than {MOST_FIELDS} fields or nested elements")
     try:
         return _fields(value)
-    except (msgspec.DecodeError, RecursionError):  # It has half a character.
+    except (msgspec.DecodeError, RecursionError):  # The value may contain a lone surrogate.
         try:
             return {name: _text(each) for name, each in json.loads(bytes(value)).items()}
         except (ValueError, RecursionError):
@@ -157,15 +168,22 @@ def _text(value: object) -> msgspec.Raw:
 
 
 class Folded:
-    """Rows by type and key: their fields, or, where a value is no object, that."""
+    """The rows that result from a sequence of events, by type and key.
+
+    A row is stored as its fields, or as raw JSON if its value is not an object.
+    """
 
     def __init__(self) -> None:
         self._rows: dict[tuple[str, str], Fields | msgspec.Raw] = {}
         self.foreign = 0
-        """Messages that are no events: they are in no state."""
+        """Number of messages that were skipped because they are not events."""
 
     def take(self, body: bytes) -> Iterator[None]:
-        """The messages of one append, in steps. Raises TooWide."""
+        """Apply the messages of one append, yielding between batches so that the caller can pause.
+
+        Raises:
+            TooManyFieldsError: A value exceeds ``MAX_FIELDS``.
+        """
         for number, part in enumerate(messages(body)):
             if number:
                 yield
@@ -192,7 +210,7 @@ class Folded:
             self._rows[row] = value if fields is None else fields
 
     def events(self) -> Iterator[bytes]:
-        """One for each row, as it is."""
+        """Yield one encoded upsert event for each row."""
         for row, value in self._rows.items():
             type_, key = map(_text, row)
             yield b'{"type":%b,"key":%b,"value":%b,"headers":{"operation":"upsert"}}' % (

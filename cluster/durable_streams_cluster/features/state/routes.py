@@ -1,6 +1,7 @@
-"""``GET ...?view=state``: what the change events of a stream come to (Durable State), instead of all that happened.
+"""The ``GET ...?view=state`` read view, which returns the current rows of a state stream instead of its history.
 
-A superset of the protocol: an array of events, one for each row, and the offset from which a reader goes on.
+This is an extension of the protocol. The response is an array with one event per row, plus the offset from which the
+client can continue reading.
 """
 
 import asyncio
@@ -17,17 +18,17 @@ from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.offsets import Offset
 
 MOST_BYTES = 8 * MIB
-"""Of history, which is read for each such request, and takes some seven times as much memory."""
+"""Maximum history that one request reads. Materializing it takes about seven times as much memory."""
 
 
 SLICE_ROWS = 500
-"""Written down before others get their turn."""
+"""Number of rows to encode before yielding to the event loop."""
 AT_A_TIME = 2
-"""Each holds its rows, and takes its part of the processor."""
+"""Maximum number of concurrent materializations. Each one holds its rows in memory and uses CPU time."""
 
 
 class States:
-    """Answers such requests."""
+    """Handler of ``?view=state`` requests."""
 
     def __init__(self, streams: Streams, budget: ResponseBudget) -> None:
         self._streams = streams
@@ -35,7 +36,12 @@ class States:
         self._turns = asyncio.Semaphore(AT_A_TIME)
 
     async def read(self, path: str, request: ReadRequest) -> Response:
-        """The rows at the offset that is asked for, else at the end. Raises BadRequest, ClusterError."""
+        """Return the rows at the requested offset, or at the tail if the request has none.
+
+        Raises:
+            BadRequest: The stream cannot be materialized at that offset.
+            ClusterError: The stream could not be read.
+        """
         until = request.at if isinstance(request.at, Offset) else None
         if until is not None:
             there = await self._streams.read(path, until, 1)
@@ -63,7 +69,7 @@ class States:
         return Response(200, headers, body)
 
     async def _fold(self, path: str, until: Offset | None) -> tuple[Folded, Page] | ReadRejected:
-        """The rows, and the last page that they are of."""
+        """Materialize the stream up to ``until``. Return the rows and the last page that was read."""
         at: Offset | From = From.START
         rows, size = Folded(), 0
         while True:
@@ -71,9 +77,9 @@ class States:
             if not isinstance(page, Page):
                 return page
             if not page.is_json:
-                raise BadRequest("view", f"is of JSON, and the stream holds {page.content_type}")
+                raise BadRequest("view", f"requires a JSON stream, but the content type is {page.content_type}")
             if until is not None and until.position < page.compacted:
-                raise BadRequest("offset", "lies where the stream was compacted: what its rows were there is not known")
+                raise BadRequest("offset", "is in the compacted part of the stream, where past state is not available")
             for record in page.records:
                 for end, body in zip(record.ends, record.appends, strict=True):
                     if until is not None and end > until.position:
@@ -82,10 +88,10 @@ class States:
                         for _ in rows.take(body):
                             await asyncio.sleep(0)
                     except TooWide as error:
-                        raise BadRequest("view", f"is not possible: {error}") from None
+                        raise BadRequest("view", f"cannot be materialized: {error}") from None
             if page.up_to_date or (until is not None and page.next.position >= until.position):
                 return rows, page
             at, size = page.next, size + page.size
             if size > MOST_BYTES:
-                why = f"takes more than {MOST_BYTES // MIB} MiB of history: let nodes compact it (compact-state)"
+                why = f"needs more than {MOST_BYTES // MIB} MiB of history; enable the compact-state policy"
                 raise BadRequest("view", why, "too_large")

@@ -1,11 +1,12 @@
-"""Which change events of a stream (Durable State) are void, because of what comes later. Pure.
+"""Detection of change events (Durable State) that later events supersede, without I/O.
 
-A row is what its events made of it, field by field (``materialize``). So an event is void once it was followed by the
-deletion of its row, by a ``reset``, or by one event that names all fields that it names. The last deletion of a row is
-needed by those who read on from before it, until it is old (``compaction.old_deletions``). What is no such event stays.
+Events update a row field by field (``materialize``). An event is therefore superseded by a later deletion of its row,
+by a later ``reset``, or by a single later event that sets all of its fields. The last deletion of a row is kept until
+it expires (``compaction.old_deletions``), because readers that resume from an earlier offset need it. Messages that are
+not events are always kept.
 
-Counter-example, why one event has to name them all: of ``{a}``, ``{b}`` and ``{a}`` only the first is void; were the
-second left out because ``{a}`` is newer, ``b`` would be lost.
+A newer event for the same row is not enough. In the sequence ``{a}``, ``{b}``, ``{a}``, only the first event is
+superseded. Dropping the second would lose the field ``b``.
 """
 
 from collections.abc import Iterator
@@ -15,36 +16,43 @@ from durable_streams_cluster.streams.json_mode import messages
 
 Names = frozenset[str]
 _Row = tuple[int, tuple[tuple[int, Names], ...]]
-"""The number of its last deletion, -1 for none; and of the changes since that are not void, with what they name."""
+"""History of one row.
+
+The first element is the sequence number of its last deletion, or -1. The second lists the later changes that are not
+superseded, as pairs of a sequence number and field names.
+"""
 
 _NEVER: _Row = (-1, ())
 CHANGES = 64
-"""Of a row, so many changes are remembered, the newest: what only older ones made void stays."""
+"""Number of recent changes tracked per row. An event that only an untracked change supersedes is kept."""
 ROW_BYTES, CHANGE_BYTES = 250, 100
-"""What they take in memory, besides their names."""
+"""Estimated memory use of a row and of a change, excluding names."""
 
 
 class Void:
-    """Learns a part of a stream, event by event, then tells of it and of all before which events are void."""
+    """Index of a range of events that identifies the superseded events in and before that range.
+
+    First add each append of the range to the index. Then start a pass and filter the appends in stream order.
+    """
 
     def __init__(self) -> None:
         self._rows: dict[str, _Row] = {}
         self._names: dict[tuple[str, ...], Names] = {}
-        """One set for all events that name the same: there are few kinds of rows."""
+        """Interned sets of field names. Most events share one of a few shapes."""
         self._reset = -1
         self._learned = 0
-        """Events; each has its number, from 1 on. Those before all of them are 0."""
+        """Number of indexed messages. Their sequence numbers start at 1; all messages before the range have 0."""
         self._told = 0
         self._old = 0
         self.size = 0
-        """Bytes that all of this takes, about."""
+        """Estimated memory use of the index, in bytes."""
         self.forgot = False
-        """A deletion was left out because it is old."""
+        """Whether the current pass has dropped an expired deletion."""
         self.is_strange = False
-        """The append that was told of last holds what is no event."""
+        """Whether the last filtered append contains a message that is not an event."""
 
     def learn(self, body: bytes) -> Iterator[None]:
-        """Take in the next append, in steps."""
+        """Index the next append, yielding between batches so that the caller can pause."""
         for number, part in enumerate(messages(body)):
             if number:
                 yield
@@ -75,16 +83,20 @@ class Void:
             self.size += ROW_BYTES + len(name)
 
     def begin(self, old: int) -> None:
-        """Tell from the start; up to ``old`` (bytes), deletions are left out."""
+        """Start a filtering pass that also drops the deletions up to byte position ``expired_upto``."""
         self._told, self._old, self.forgot = 0, old, False
 
     def rest(self, end: int, body: bytes, *, learned: bool) -> Iterator[bytes | None]:
-        """What is not void of an append that ends at ``end`` (bytes): at last, after a None for each step.
+        """Remove the superseded events from an append.
 
         Args:
-            end: in bytes.
-            body: as it is stored.
-            learned: it is among those that were learned, which are asked for in the same order; or it came before.
+            end: End position of the append, in bytes.
+            body: The append as stored.
+            learned: Whether the append is in the indexed range rather than before it. Indexed appends must be filtered
+                in the order in which they were added.
+
+        Yields:
+            None between batches, so that the caller can pause, and finally the remaining messages.
         """
         kept: list[bytes] = []
         count, self.is_strange = 0, False
@@ -121,18 +133,21 @@ class Void:
         return named is not None and any(newer > number and named <= each for newer, each in changes)
 
     def _forgets(self, end: int) -> bool:
-        """Whether a deletion in the append that ends at ``end`` is old."""
+        """Return whether a deletion in the append that ends at ``end`` has expired, and record it if so."""
         self.forgot = self.forgot or end <= self._old
         return end <= self._old
 
     def _named(self, event: Event) -> Names | None:
-        """Which fields a change names; None: it voids none, and stays until its row is gone."""
+        """Return the names of the fields that a change sets, or None if they cannot be determined.
+
+        A change without field names supersedes nothing, and is kept until its row is deleted or reset.
+        """
         try:
             fields = fields_of(event.value)
         except TooWide:
             return None
         if fields is None:
-            return None  # It takes the place of all, whatever is said of it.
+            return None  # A value that is not an object replaces the whole row, so it cannot be compared by field.
         names = tuple(fields)
         found = self._names.get(names)
         if found is None:

@@ -29,7 +29,7 @@ def validate_events(command: Create | Append, policy: Policy) -> None:
         try:
             materialize.check(command.body)
         except ValueError as error:
-            raise BadRequest("body", f"holds what is no change event, which this stream only takes: {error}") from None
+            raise BadRequest("body", f"must contain only change events (validate-state-events): {error}") from None
 
 
 def _on_node(context: NodeContext) -> Contribution:

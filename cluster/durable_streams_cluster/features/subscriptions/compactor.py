@@ -1,7 +1,8 @@
-"""Logs of subscriptions are kept short: what one comes to takes the place of its beginning (``streams.compaction``).
+"""Compaction of subscription logs.
 
-The leader does it, one after the other. Whoever has read some of it before reads all of that again, and comes to the
-same: the newest counts.
+The leader replaces the prefix of a log with a snapshot of the subscription's state (``streams.compaction``), one log at
+a time. A reader whose offset lies inside the prefix reads the whole snapshot. It reaches the same state, because later
+records override earlier ones.
 """
 
 import asyncio
@@ -16,14 +17,14 @@ from durable_streams_cluster.service.prefix_rewriter import Beginnings, at_the_e
 from durable_streams_cluster.service.scan import Changed, appends
 from durable_streams_cluster.streams import retention
 
-WORTH = 64 * KIB
-"""So much has to be left out at least; or as much as is left."""
+COMPACTION_THRESHOLD_BYTES = 64 * KIB
+"""A log is compacted once its uncompacted part reaches this size and the size of its current snapshot."""
 
 log = logging.getLogger(__name__)
 
 
 class Abridging:
-    """Of one node; it does nothing unless that leads."""
+    """Background task that compacts subscription logs while this node is the leader."""
 
     def __init__(self, group: GroupHandle, subscribed: Subscribed) -> None:
         self._group = group
@@ -34,17 +35,17 @@ class Abridging:
         self._some = asyncio.Event()
 
     def look(self, known: Known) -> None:
-        """Something was written to a log."""
+        """Queue a subscription for compaction if its log has grown enough."""
         meta = self._view.meta(known.ref)
-        if meta is None or known.made is None or not self._group.is_active_leader:
+        if meta is None or known.definition is None or not self._group.is_active_leader:
             return
         done, left = (meta.base.upto, meta.base.size) if meta.base is not None else (0, 0)
-        if meta.tail - done >= max(WORTH, left):
+        if meta.tail - done >= max(COMPACTION_THRESHOLD_BYTES, left):
             self._grown[known] = None
             self._some.set()
 
     async def run(self) -> None:
-        """For ever, until cancelled."""
+        """Compact queued logs until cancelled."""
         while True:
             await self._some.wait()
             self._some.clear()
@@ -56,27 +57,33 @@ class Abridging:
                 except StorageError as error:
                     self._group.fail(error)
                 except (Changed, ClusterError) as error:
-                    log.info("%s is not made shorter now: %s", known.log, error)
-                    self._beginnings.give_up(known.log, known.ref)
-                except Exception:  # Whatever a log holds, it ends no leader.
-                    log.exception("%s is not made shorter", known.log)
+                    log.info(
+                        "subscription log compaction aborted",
+                        extra={"fields": {"subscription": known.id, "error": str(error)}},
+                    )
+                    self._beginnings.give_up(known.log_path, known.ref)
+                except Exception:  # The content of a log must never crash the leader.
+                    log.exception("subscription log compaction failed", extra={"fields": {"subscription": known.id}})
 
     async def _abridge(self, known: Known) -> None:
         await self._subscribed.learn()
-        meta, made = self._view.meta(known.ref), known.made
+        meta, made = self._view.meta(known.ref), known.definition
         if meta is None or made is None or known.offset != meta.tail_offset:
-            return  # It is gone; or more was written, and it is looked at again.
+            return  # The log was deleted, or it received another append, which triggers a new check.
         links, lease = dict(known.links), known.lease
         parts = []
         for each in model.whole(made, lease, links):
             parts.append(model.encode(each))
             await asyncio.sleep(0)
-        upto = retention.last_begins(self._view, known.ref, meta)  # The last one of all stays where it is.
+        upto = retention.last_begins(self._view, known.ref, meta)  # The last append is never compacted.
         begins = end = meta.base.upto if meta.base is not None else 0
         async for ends, _ in appends(self._view, known.ref, meta, end, upto):
             begins, end = end, ends
         if end == upto:
             now_ms = self._group.cluster_time_ms()
             kept = at_the_end(parts, begins, end, b",")
-            left = await self._beginnings.write(known.log, known.ref, meta, kept, end, now_ms)
-            log.info("%s is shorter: of %d bytes, %d are left", known.log, end, left)
+            left = await self._beginnings.write(known.log_path, known.ref, meta, kept, end, now_ms)
+            log.info(
+                "compacted subscription log",
+                extra={"fields": {"subscription": known.id, "bytes_before": end, "bytes_after": left}},
+            )

@@ -1,8 +1,8 @@
-"""The leader sees to it that somebody does what there is to do: it tells webhooks and wake streams (PROTOCOL 7).
+"""Delivery of wakes to webhooks and wake streams (PROTOCOL 7).
 
-All that it goes by is in the logs of the subscriptions, so whoever leads next goes on where this one stopped. Who was
-told just then may be at work, or not have heard it: the wake is told again under another name, and his word counts no
-more.
+Only the leader delivers wakes. All durable state is in the subscription logs, so a new leader resumes where the
+previous one stopped. It cannot know whether a webhook request that was in flight arrived. It therefore replaces that
+wake with one that has a new ID and generation, which fences any worker that received the old one.
 """
 
 import asyncio
@@ -33,76 +33,83 @@ from durable_streams_cluster.streams.outcomes import Appended, Outcome
 from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, gauge
 
 LOOK_S = 0.1
-"""So soon a new leader begins."""
+"""Interval between checks for a leadership change."""
 AGAIN_S = 1.0
-"""After what this node could not do now."""
-AT_A_TIME, AT_A_HOST, AT_AN_OWNER = 1_000, 100, 500
-"""Webhooks that are waited for, at all, of one host and of one owner's subscriptions: one that is slow or dead holds up
-no other."""
+"""Delay before an operation that failed on this node is retried."""
+AT_A_TIME, MAX_IN_FLIGHT_PER_HOST, AT_AN_OWNER = 1_000, 100, 500
+"""Limits on webhook requests in flight: in total, per host and per subscription owner.
+
+They keep a slow or dead endpoint from delaying the others.
+"""
 MOST_ANSWER = 64 * 1024
-"""Bytes of what a webhook answers; nobody reads more."""
+"""Size at which the body of a webhook response is truncated."""
 WORKER = "webhook"
-"""What the one is called who was told over HTTP."""
+"""Holder name recorded for a lease that a webhook accepted."""
 TOKEN_MS = 7 * DAY_MS
-"""So long a worker may speak of one wake."""
+"""Lifetime of a worker token."""
 
 log = logging.getLogger(__name__)
 
 
 class Unanswered(Exception):
-    """Nobody said that he took it. Its text says why."""
+    """A webhook request that got no complete response. The endpoint may have received it."""
 
 
 class Unreached(Unanswered):
-    """Nobody was told."""
+    """A webhook request that certainly did not reach the endpoint."""
 
 
 class Heard(Enum):
-    """What came of telling a webhook."""
+    """Outcome of a webhook delivery. The values are metric labels."""
 
     DONE = "done"
-    """It is all done."""
+    """The webhook processed all the work before it responded."""
     TAKEN = "accepted"
-    """Somebody works."""
+    """The webhook accepted the work and will acknowledge it through the callback URL."""
     LATE = "timeout"
+    """The request timed out. A worker may still be processing it."""
     FAILED = "failed"
-    """Nobody knows whether somebody does."""
+    """The request failed. A worker may still be processing it."""
     UNREACHED = "unreachable"
-    """Nobody does."""
+    """The request was not delivered, so no worker is processing it."""
 
 
 class Answered(NamedTuple):
-    """What a webhook said."""
+    """HTTP response of a webhook."""
 
     status: int
     body: bytes
-    """At most ``MOST_ANSWER`` bytes."""
+    """Response body, truncated to ``MAX_RESPONSE_BYTES``."""
 
 
 class Hooks(Protocol):
-    """Reaches webhooks."""
+    """Sender of webhook requests."""
 
     def host_of(self, url: str) -> str:
-        """Whom a URL leads to, in one form: there are several ways to write it."""
+        """Return the normalized host of a URL, so that different spellings share one concurrency limit."""
         ...
 
     async def ask(self, url: str, headers: dict[str, str], body: bytes) -> Answered:
-        """POST to a URL. Raises Unanswered."""
+        """Send a POST request and return the response.
+
+        Raises:
+            WebhookError: No complete response was received.
+        """
         ...
 
 
 class _Attended:
-    """A subscription that has something to do, or is worked on."""
+    """Dispatch state of a subscription that has pending work or an active wake."""
 
     def __init__(self) -> None:
         self.news = asyncio.Event()
         self.told: Wake | None = None
-        """The newest wake that this leader has told somebody of."""
+        """The latest wake that this leader has tried to deliver."""
         self.task: asyncio.Task[None] | None = None
 
 
 class Waking:
-    """Of one node; it does nothing unless that leads."""
+    """Background task that starts, delivers, retries and expires wakes while this node is the leader."""
 
     def __init__(
         self,
@@ -125,9 +132,9 @@ class Waking:
         self._random = random
         self._webhook_outcomes: Counter[str] = Counter()
         self._led: Term | None = None
-        """In which term this node leads, and knows what the leaders before it wrote."""
+        """The term in which this node is the leader and has caught up with the writes of earlier leaders."""
         self._former: set[str] = set()
-        """Wakes of leaders before this one: perhaps they had told somebody."""
+        """IDs of the wakes that earlier leaders started and may already have delivered."""
         self._attended: dict[Known, _Attended] = {}
         self._posts: set[asyncio.Task[None]] = set()
         self._places = Places(AT_A_TIME)
@@ -135,7 +142,7 @@ class Waking:
         metrics.register(self._collect_metrics)
 
     async def run(self) -> None:
-        """For ever, until cancelled."""
+        """Start dispatching whenever this node becomes the leader. Runs until cancelled."""
         try:
             while True:
                 term = self._group.term if self._group.is_active_leader else None
@@ -150,16 +157,15 @@ class Waking:
                 task.cancel()
 
     async def _knows_all(self) -> bool:
-        """Whether what the leaders before this one wrote is known here."""
+        """Wait until the index includes the writes of earlier leaders. Return False if reading them failed."""
         try:
             await self._subscribed.learn()
-        except Exception as error:  # ``Subscribed`` sees to it.
-            log.info("subscriptions wait: %s", error)
+        except Exception as error:  # ``SubscriptionIndex.run`` handles the error.
+            log.info("wake dispatch delayed; subscription index is not ready", extra={"fields": {"error": str(error)}})
             return False
         return True
 
     def _begin(self, term: Term) -> None:
-        """This node leads."""
         self._led = term
         there = list(self._subscribed.by_name.values())
         self._former = {known.lease.wake.id for known in there if known.lease.wake is not None}
@@ -169,7 +175,7 @@ class Waking:
             self.look(known)
 
     def look(self, known: Known) -> None:
-        """Something is other than before, perhaps."""
+        """Notify the subscription's dispatch task of a possible change, or start a task if one is needed."""
         attended = self._attended.get(known)
         if attended is not None:
             attended.news.set()
@@ -188,7 +194,7 @@ class Waking:
         return leads and self._subscribed.by_name.get(known.id) is known
 
     async def _attend(self, known: Known, attended: _Attended) -> None:
-        """Until there is nothing to do."""
+        """Dispatch wakes for one subscription until it is idle or deleted, or this node loses leadership."""
         try:
             while self._is_led(known):
                 attended.news.clear()
@@ -200,16 +206,21 @@ class Waking:
                     self._group.fail(error)
                     return
                 except (SubscriptionError, ClusterError) as error:
-                    log.info("subscription %s waits: %s", known.id, error)
-                except Exception:  # Whatever it is, others go on; this one, too, a little later.
-                    log.exception("subscription %s waits", known.id)
-                attended.told = None  # Perhaps nobody was.
+                    log.info(
+                        "wake dispatch failed; retrying",
+                        extra={"fields": {"subscription": known.id, "error": str(error)}},
+                    )
+                except Exception:  # An unexpected error must not stop dispatch for this or any other subscription.
+                    log.exception(
+                        "unexpected error in wake dispatch; retrying", extra={"fields": {"subscription": known.id}}
+                    )
+                attended.told = None  # The wake may not have been delivered.
                 await asyncio.sleep(AGAIN_S)
         finally:
             del self._attended[known]
 
     async def _step(self, known: Known, attended: _Attended) -> bool:
-        """Do what is due now, or wait for it; False: there is nothing."""
+        """Perform the next lease transition, or wait until it is due. Return False if the subscription is idle."""
         lease, wanted = known.lease, known.settled.wanted
         wake, now_ms = lease.wake, self._subscriptions.now_ms()
         if wake is None:
@@ -218,21 +229,22 @@ class Waking:
             woken = leases.woken(lease, self._subscriptions.new_wake(), now_ms)
             writes = [self._write(known, lease, woken)]
             if wanted.type == "pull-wake":
-                # At once: should somebody claim before that wake is written, his claim begins it.
+                # Publish the event without waiting for the lease write. If a worker claims before that write commits,
+                # the claim itself starts the wake.
                 attended.told = woken.wake
                 writes.append(self._tell(known, woken))
             await asyncio.gather(*writes)
         elif wake.due_ms > now_ms:
             await self._rest(attended, wake.due_ms - now_ms)
         elif wake.holder is not None:
-            await self._write(known, lease, leases.over(lease))  # Nothing was heard of him for too long.
+            await self._write(known, lease, leases.over(lease))  # The holder's lease has expired.
         elif wanted.type == "webhook" and wake.id in self._former:
             await self._write(known, lease, leases.anew(lease, self._subscriptions.new_wake()))
         elif wake != attended.told:
             attended.told = wake
             await self._tell(known, lease)
         elif wanted.type == "webhook":
-            await attended.news.wait()  # What comes of it is written down.
+            await attended.news.wait()  # The delivery task records the outcome, which sets this event.
         elif now_ms < wake.due_ms + (patience_ms := leases.patience_ms(wake, wanted.lease_ttl_ms)):
             await self._rest(attended, wake.due_ms + patience_ms - now_ms)
         else:
@@ -245,14 +257,14 @@ class Waking:
                 await attended.news.wait()
 
     async def _write(self, known: Known, lease: Lease, then: Lease) -> None:
-        """Write down what follows from ``lease``, unless something else did."""
+        """Replace ``expected`` with ``updated``, unless the subscription's lease has changed in the meantime."""
 
         def decide(now: Known) -> tuple[Change | None, None]:
             return Change(lease=then) if now is known and now.lease == lease else None, None
 
         await self._subscriptions.change(known.id, decide)
 
-    # ---------------------------------------------------------------------------------------------------------- telling
+    # --------------------------------------------------------------------------------------------------------- delivery
 
     async def _tell(self, known: Known, lease: Lease) -> None:
         work = self._subscriptions.pending(known)
@@ -266,28 +278,31 @@ class Waking:
             await self._say(known, lease, work[0].path)
 
     async def _say(self, known: Known, lease: Lease, path: str) -> None:
-        """Write an event to the wake stream."""
+        """Append a wake event to the wake stream, and schedule a retry if the stream rejects it."""
         wake_stream = known.settled.wanted.wake_stream
         assert wake_stream is not None
         event = schemas.encode_wake_event(known.id, path, lease.generation, self._clock.wall_ms())
         told: Outcome | BadRequest
         try:
             told = await self._streams.append(Append(wake_stream, JSON, event, False, None, None))
-        except BadRequest as error:  # It takes change events only, say.
+        except BadRequest as error:  # For example, the stream accepts only state change events.
             told = error
         if not isinstance(told, Appended):
-            log.warning("subscription %s: %s takes no events: %s", known.id, wake_stream, type(told).__name__)
+            log.warning(
+                "wake stream rejected wake event",
+                extra={"fields": {"subscription": known.id, "wake_stream": wake_stream, "reason": type(told).__name__}},
+            )
             await self._write(known, lease, leases.failed(lease, self._subscriptions.now_ms(), self._random.random()))
 
     async def _post(self, known: Known, lease: Lease, work: list[Linked]) -> None:
-        """Tell a webhook, and write down what comes of it."""
+        """Call the webhook and record the outcome in the subscription's log."""
         try:
             heard = await self._hear(known, lease, work)
-        except Exception:  # Were nothing written down, nobody would be told again.
-            log.exception("subscription %s could not be told", known.id)
+        except Exception:  # An outcome must always be recorded, or the wake would never be retried.
+            log.exception("unexpected error in webhook delivery", extra={"fields": {"subscription": known.id}})
             heard = Heard.FAILED
         self._webhook_outcomes[heard.value] += 1
-        while self._is_led(known):  # Else whoever leads tells it again.
+        while self._is_led(known):  # After a leadership change, the new leader redelivers the wake.
             try:
                 await self._subscriptions.change(known.id, lambda now: (self._after(now, lease, work, heard), None))
             except StorageError as error:
@@ -296,23 +311,29 @@ class Waking:
             except (SubscriptionError, ClusterError) as error:
                 if isinstance(error, SubscriptionError) and error.code == "SUBSCRIPTION_NOT_FOUND":
                     return
-                log.info("subscription %s waits: %s", known.id, error)
+                log.info(
+                    "failed to record webhook outcome; retrying",
+                    extra={"fields": {"subscription": known.id, "error": str(error)}},
+                )
                 await asyncio.sleep(AGAIN_S)
             else:
                 return
 
     async def _hear(self, known: Known, lease: Lease, work: list[Linked]) -> Heard:
-        """Tell a webhook; what it says."""
+        """Send a signed webhook request within the concurrency limits, and classify the response."""
         made, url = known.settled, known.settled.wanted.webhook
         assert url is not None
         host = self._hooks.host_of(url)
-        shares = [Share("host", host, AT_A_HOST)]
-        if made.owner is not None:  # Where nobody is asked who they are, all would be of one.
+        fields = {"subscription": known.id, "host": host}
+        shares = [Share("host", host, MAX_IN_FLIGHT_PER_HOST)]
+        # Without authentication there are no owners, and all subscriptions would share one limit.
+        if made.owner is not None:
             shares.append(Share("owner", made.owner, AT_AN_OWNER))
         try:
             async with self._places.take(*shares):
                 if not self._is_led(known):
-                    return Heard.UNREACHED  # It is gone, or another node sees to it, since this one waited.
+                    # The subscription was deleted, or leadership moved, while this request was queued.
+                    return Heard.UNREACHED
                 key, now_ms = await self._keys.current(), self._clock.wall_ms()
                 token = key.token(known.id, lease.generation, (now_ms + TOKEN_MS) // 1000)
                 body = schemas.encode_webhook(known.id, self._subscriptions.url_of(made), lease, token, work)
@@ -320,21 +341,24 @@ class Waking:
                 async with asyncio.timeout(made.wanted.lease_ttl_ms / 1000):
                     answered = await self._hooks.ask(url, headers, body)
         except TimeoutError:
-            log.warning("subscription %s: %s did not answer in time", known.id, host)
+            log.warning("webhook request timed out", extra={"fields": fields})
             return Heard.LATE
         except Unreached as error:
-            log.warning("subscription %s: %s is not reached: %s", known.id, host, error)
+            log.warning("webhook is unreachable", extra={"fields": {**fields, "error": str(error)}})
             return Heard.UNREACHED
         except (Unanswered, ClusterError) as error:
-            log.warning("subscription %s: %s could not be told: %s", known.id, host, error)
+            log.warning("webhook request failed", extra={"fields": {**fields, "error": str(error)}})
             return Heard.FAILED
         if not 200 <= answered.status < 300:
-            log.warning("subscription %s: %s answered %d", known.id, host, answered.status)
+            log.warning("webhook returned non-2xx status", extra={"fields": {**fields, "status": answered.status}})
             return Heard.FAILED
         return Heard.DONE if schemas.is_done(answered.body) else Heard.TAKEN
 
     def _after(self, now: Known, lease: Lease, work: list[Linked], heard: Heard) -> Change | None:
-        """What follows from what a webhook said; None: that wake is over, or the worker was heard of meanwhile."""
+        """Return the change that records the outcome of a delivery.
+
+        Return None if the wake has already ended, or if the worker has called back and the outcome is not ``DONE``.
+        """
         wake, now_ms = now.lease.wake, self._subscriptions.now_ms()
         if wake is None or lease.wake is None or wake.id != lease.wake.id:
             return None
@@ -344,6 +368,6 @@ class Waking:
             return None
         if heard is Heard.TAKEN:
             return Change(lease=leases.heard(now.lease, now_ms, now.settled.wanted.lease_ttl_ms, WORKER))
-        # Whoever may be at work, and was not heard in time, is not believed any more: the next wake has another name.
+        # A worker may have received the request and still be running. Retry with a new wake ID to fence it.
         wake_id = self._subscriptions.new_wake() if heard is not Heard.UNREACHED else None
         return Change(lease=leases.failed(now.lease, now_ms, self._random.random(), wake_id))

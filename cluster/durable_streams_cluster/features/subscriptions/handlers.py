@@ -28,11 +28,11 @@ from durable_streams_cluster.features.subscriptions.service import Subscriptions
 from durable_streams_cluster.features.subscriptions.signing import Keyring
 
 MAX_LISTED_STREAMS = 10_000
-"""The number of streams that one ``SubscriptionInfo`` lists at most."""
+"""Maximum number of streams that one ``SubscriptionInfo`` lists."""
 
 
 class LocalSubscriptions:
-    """Implements ``SubscriptionApi`` on the local replica."""
+    """Implementation of ``SubscriptionApi`` on the local replica."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class LocalSubscriptions:
         wanted = validation.normalize_spec(spec, self._max_path_bytes)
         _require(_missing_scope_for_spec(principal, wanted))
         if wanted.webhook is not None and not self._is_webhook_allowed(wanted.webhook):
-            reason = f"{wanted.webhook!r} may not be asked: the setting webhooks.allow says who may (https, by default)"
+            reason = f"webhook URL {wanted.webhook!r} is not allowed by webhooks.allow (default: public https URLs)"
             raise SubscriptionError("WEBHOOK_URL_REJECTED", reason)
         created = await self._service.create(name, wanted, base_url, principal.owner)
         # `get` authorizes again, because an existing subscription may have more links than its spec.
@@ -79,11 +79,11 @@ class LocalSubscriptions:
         return replace(info, signing_key_id=key.id, jwks_url=f"{base_url}/__ds/jwks.json")
 
     async def list_all(self, principal: OnBehalfOf) -> list[SubscriptionInfo]:
-        """Return the subscriptions that the principal may read, yielding to the event loop between slices."""
+        """Return the subscriptions that the principal may read, yielding to the event loop periodically."""
         await self._service.fresh("")
         visible = []
         for number, known in enumerate(sorted(self._service.subscribed.by_name.values(), key=lambda each: each.id), 1):
-            if known.made is not None and _missing_scope(principal, known) is None:
+            if known.definition is not None and _missing_scope(principal, known) is None:
                 visible.append(_summary(principal, known))
             if number % SLICE == 0:
                 await asyncio.sleep(0)
@@ -94,7 +94,7 @@ class LocalSubscriptions:
         self._validate(name)
         known = await self._service.fresh(name)
         if known is not None:
-            if known.made is not None:
+            if known.definition is not None:
                 _authorize_change(principal, known)
             await self._service.delete(name)
 
@@ -126,7 +126,7 @@ class LocalSubscriptions:
         return LeaseGrant(LeaseRef(name, lease.wake.id, lease.generation, token), streams, ttl_ms / 1000)
 
     async def ack(self, lease: LeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool) -> bool:
-        """Acknowledge offsets. The worker token takes the place of scopes."""
+        """Acknowledge offsets. The request is authorized by its worker token, not by scopes."""
         self._validate(lease.subscription, idempotency_key)
         token_generation = await self._token_generation(lease.subscription, lease.token)
         validation.check_acks(acks)
@@ -157,7 +157,11 @@ class LocalSubscriptions:
                 subject, generation = key.verify(token, self._clock.wall_ms() // 1000)
                 if subject == name:
                     return generation
-        raise SubscriptionError("TOKEN_INVALID", "send the token that came with the work: Authorization: Bearer ...")
+        raise SubscriptionError(
+            "TOKEN_INVALID",
+            "missing, invalid or expired worker token; send the token from the claim response or webhook request "
+            "as 'Authorization: Bearer TOKEN'",
+        )
 
 
 def _summary(principal: OnBehalfOf, known: Known) -> SubscriptionInfo:
@@ -185,19 +189,19 @@ def _summary(principal: OnBehalfOf, known: Known) -> SubscriptionInfo:
 
 
 def _authorize(principal: OnBehalfOf, known: Known) -> None:
-    """Check that the principal may read the subscription and work for it."""
+    """Check that the principal may read the subscription and claim its work."""
     _require(_missing_scope(principal, known))
 
 
 def _authorize_change(principal: OnBehalfOf, known: Known) -> None:
     _authorize(principal, known)
     if not _owns(principal, known):
-        raise SubscriptionError("FORBIDDEN", "it is somebody else's: only he and operators (admin) may change it")
+        raise SubscriptionError("FORBIDDEN", "only the owner of a subscription or an admin may modify it")
 
 
 def _require(missing_scope: str | None) -> None:
     if missing_scope is not None:
-        raise SubscriptionError("FORBIDDEN", f"this takes a token that allows {missing_scope}")
+        raise SubscriptionError("FORBIDDEN", f"permission denied: the token lacks the required scope: {missing_scope}")
 
 
 def _owns(principal: OnBehalfOf, known: Known) -> bool:
@@ -207,7 +211,9 @@ def _owns(principal: OnBehalfOf, known: Known) -> bool:
 
 def _missing_scope(principal: OnBehalfOf, known: Known) -> str | None:
     """Return a scope that the principal lacks for the spec or for a stream that was linked later."""
-    return _missing_scope_for_spec(principal, known.settled.wanted) or _missing_read_scope(principal, known.named)
+    return _missing_scope_for_spec(principal, known.settled.wanted) or _missing_read_scope(
+        principal, known.explicit_paths
+    )
 
 
 def _missing_read_scope(principal: OnBehalfOf, paths: Iterable[str]) -> str | None:
@@ -223,7 +229,8 @@ def _missing_scope_for_spec(principal: OnBehalfOf, wanted: Wanted) -> str | None
         if prefix and wanted.pattern.removeprefix(prefix).startswith("/**"):  # `**` also matches zero segments.
             needed.append(("read", prefix))
     if wanted.wake_stream is not None:
-        # A wake stream is hidden from every subscription's pattern. The append scope alone must not allow that.
+        # Once a stream is used as a wake stream, no subscription's pattern matches it any more. Require the create
+        # scope too, so that a principal with only the append scope cannot hide a stream from other subscribers.
         needed += [("create", wanted.wake_stream), ("append", wanted.wake_stream)]
     grants = _grants(principal.scopes)
     return next((f"{each}:{quote(path) or '*'}" for each, path in needed if not grants.allow(each, path)), None)

@@ -1,7 +1,8 @@
-"""What a node knows of all subscriptions: their logs, and what there is to do in each (PROTOCOL 6, 7).
+"""In-memory index of all subscriptions and their pending streams (PROTOCOL 6, 7).
 
-Every node knows it, from what it stores itself; whoever comes to lead need not learn it first. Nobody looks through
-subscriptions for an append: whom a path concerns is found by the path (``patterns``), and what is to do is kept.
+Every node maintains the index from its local replica, so a new leader does not have to build it first. An append never
+causes a scan of all subscriptions: the affected ones are looked up by path (``patterns``), and their sets of pending
+streams are updated incrementally.
 """
 
 import asyncio
@@ -24,58 +25,58 @@ from durable_streams_cluster.streams.offsets import START, Offset
 
 LOGS = f"{RESERVED}subscriptions/"
 SLICE = 100
-"""Streams that are looked at before the loop gets its turn."""
+"""Number of streams to process before yielding to the event loop."""
 
 log = logging.getLogger(__name__)
 
 
 class Known(Subscription):
-    """A subscription, and what there is to do."""
+    """A subscription together with its log position and its pending streams."""
 
-    __slots__ = ("log", "named", "offset", "pending", "ref")
+    __slots__ = ("explicit_paths", "log_path", "offset", "pending", "ref")
 
     def __init__(self, name: str, ref: StreamRef) -> None:
         super().__init__(name)
-        self.log = LOGS + name
+        self.log_path = LOGS + name
         self.ref = ref
-        """Another one with this name is another stream."""
+        """The log stream. A subscription that is recreated under the same name has a different one."""
         self.offset: Offset = START
-        """So much of its log is known."""
-        self.named: dict[str, None] = {}
-        """Streams that are linked by name."""
+        """Offset up to which the log has been applied."""
+        self.explicit_paths: dict[str, None] = {}
+        """Paths of the explicitly linked streams, as an ordered set."""
         self.pending: dict[str, None] = {}
-        """Streams with more than was done, in the order in which that was found."""
+        """Paths of the streams with unacknowledged data, in order of discovery."""
 
     @property
     def settled(self) -> Made:
-        """What never changes, of one that is there."""
-        assert self.made is not None
-        return self.made
+        """The definition, for callers that know that the subscription has been fully created."""
+        assert self.definition is not None
+        return self.definition
 
 
 class Subscribed:
-    """See the module."""
+    """Index that follows the subscription logs and tracks which streams have pending work."""
 
     def __init__(self, group: GroupHandle, streams: LocalStreams) -> None:
         self._group = group
         self._view = group.view
         self._streams = streams
         self.by_name: dict[str, Known] = {}
-        """Also those that are not there yet."""
+        """All subscriptions that have a log, including those whose creation is incomplete."""
         self.on_change: list[Callable[[Known], object]] = []
-        """Who is told of each subscription of which something is other than before."""
+        """Callbacks to invoke with a subscription whenever it changes or is removed."""
         self._patterns = Patterns()
         self._named: dict[str, dict[str, None]] = {}
-        """Who named a stream, by path."""
+        """Names of the subscriptions that link a stream explicitly, by stream path."""
         self._moved: dict[str | asyncio.Future[None], None] = {}
-        """Paths to be looked at, in the order in which they moved; and who waits until all before him are."""
+        """Queue of changed paths. A future in the queue is resolved once all earlier entries are processed."""
         self._all_moved = True
         self._some = asyncio.Event()
         self._some.set()
         self._learner: asyncio.Task[None] | None = None
         self._looked = 0
         self._wakes: Counter[str] = Counter()
-        """How many subscriptions tell of their work in a stream."""
+        """Number of subscriptions that use each wake stream, by path."""
         group.notifier.subscribe(self._on_moved)
         group.notifier.subscribe_to_resets(self._on_all_moved)
 
@@ -95,7 +96,7 @@ class Subscribed:
             after = paths[-1]
 
     async def run(self) -> None:
-        """For ever, until cancelled; from the start of the node."""
+        """Keep the index up to date, from node startup until cancelled."""
         while True:
             await self._some.wait()
             self._some.clear()
@@ -103,19 +104,23 @@ class Subscribed:
                 await self.learn()
             except StorageError as error:
                 self._group.fail(error)
-            except Exception:  # Whatever is there, it ends no node.
-                log.exception("subscriptions are read anew")
+            except Exception:  # The content of a log must never crash the node.
+                log.exception("failed to update subscription index; rebuilding")
                 await asyncio.sleep(1)
 
     async def learn(self) -> None:
-        """Return when all is known that this node shows now: what moves meanwhile may never come to an end."""
+        """Wait until the index reflects everything that the local replica had applied at the time of the call.
+
+        Later changes are not awaited, because under continuous writes the queue might never become empty.
+        """
         learner = self._learner
         if not (self._moved or self._all_moved) and (learner is None or learner.done()):
             return
         known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._moved[known] = None
         if learner is None or learner.done():
-            # One learns for all: who waits may be called off, and others go by what he began.
+            # Process the queue in a shared task. The caller may be cancelled, and other callers depend on the work that
+            # it started.
             learner = self._learner = asyncio.ensure_future(self._learn())
             learner.add_done_callback(self._learned)
         await known
@@ -153,7 +158,7 @@ class Subscribed:
             await self._yield()
 
     def _begin_anew(self) -> None:
-        """Forget what is known, and read all logs."""
+        """Clear the index and queue all subscription logs for reading."""
         self._all_moved = False
         for known in list(self.by_name.values()):
             self._forget(known)
@@ -162,7 +167,7 @@ class Subscribed:
     # ---------------------------------------------------------------------------------------------------------- logs
 
     async def _read(self, name: str) -> None:
-        """Read on in the log of a subscription."""
+        """Apply the new records of a subscription's log."""
         found, known = self._streams.lifetimes.here(LOGS + name), self.by_name.get(name)
         if known is not None and not (isinstance(found, tuple) and found[0] == known.ref):
             self._forget(known)
@@ -173,46 +178,50 @@ class Subscribed:
             known = self.by_name[name] = Known(name, found[0])
         try:
             said = await self._news(known)
-        except ValueError:  # Whatever is there, it ends no node.
-            log.exception("subscription %r cannot be read, and wakes nobody", name)
+        except ValueError:  # The content of a log must never crash the node.
+            log.exception("invalid subscription log; subscription disabled", extra={"fields": {"subscription": name}})
             self._forget(known)
             return
         if any(change.anew for change in said):
             self._leave(known)
         paths = dict.fromkeys(path for change in said for path in change.links)
-        begins = known.made is None
+        begins = known.definition is None
         for change in said:
             known.take(change)
-        # A cluster of which this one has a backup may have given out more: no generation is given out twice.
+        # After a restore from backup, the original cluster may have issued higher generations. Skip past them, so that
+        # no generation is issued twice.
         lost = self._view.group_state().lost_floor
         if known.lease.generation < lost:
             known.lease = replace(known.lease, generation=lost)
-        if known.made is not None and begins and (wake_stream := known.made.wanted.wake_stream) is not None:
+        if known.definition is not None and begins and (wake_stream := known.definition.wanted.wake_stream) is not None:
             self._wakes[wake_stream] += 1
-            self._moved[wake_stream] = None  # Patterns find it no more.
-        if known.made is not None:
+            self._moved[wake_stream] = None  # Patterns no longer match this stream, so re-evaluate it.
+        if known.definition is not None:
             if begins:
                 paths = dict.fromkeys(path for path, link in known.links.items() if link.explicit)
-                await self._judge_matching(known, known.made.wanted.pattern)
+                await self._judge_matching(known, known.definition.wanted.pattern)
             for path in paths:
                 await self._judge_first(known, path)
             self._tell(known)
 
     async def _news(self, known: Known) -> list[Change]:
-        """What its log says since it was last read."""
+        """Read and return the changes that were appended to a subscription's log since the last read."""
         said: list[Change] = []
         while True:
-            page = await self._streams.read(known.log, known.offset, fresh=False)
+            page = await self._streams.read(known.log_path, known.offset, fresh=False)
             if not isinstance(page, Page):
-                return said  # It is gone: that is told, too.
+                return said  # The log was deleted. The deletion triggers its own notification.
             for body in page.bodies:
                 said += model.decode(body)
             known.offset = page.next
             if page.up_to_date:
                 return said
 
-    async def matching(self, pattern: str) -> AsyncIterator[str]:
-        """The paths of streams that a pattern fits; others have their turn, however few these are."""
+    async def matching_paths(self, pattern: str) -> AsyncIterator[str]:
+        """Yield the paths of the streams that match a pattern.
+
+        The scan yields to the event loop periodically, even if few paths match.
+        """
         only = Patterns()
         only.add(pattern, "")
         for number, path in enumerate(self._paths(patterns.beginning(pattern)), 1):
@@ -224,7 +233,7 @@ class Subscribed:
     async def _judge_matching(self, known: Known, pattern: str | None) -> None:
         if pattern is not None:
             self._patterns.add(pattern, known.id)
-            async for path in self.matching(pattern):
+            async for path in self.matching_paths(pattern):
                 await self._judge_first(known, path)
 
     async def _judge_first(self, known: Known, path: str) -> None:
@@ -233,27 +242,27 @@ class Subscribed:
         await self._yield()
 
     def _name(self, known: Known, path: str) -> None:
-        """Find him who named a stream by its path."""
+        """Update the index of explicit links for one subscription and path."""
         link = known.links.get(path)
         if link is not None and link.explicit:
-            known.named[path] = None
+            known.explicit_paths[path] = None
             self._named.setdefault(path, {})[known.id] = None
-        elif path in known.named:
-            del known.named[path]
+        elif path in known.explicit_paths:
+            del known.explicit_paths[path]
             self._named[path].pop(known.id, None)
             if not self._named[path]:
                 del self._named[path]
 
     def _leave(self, known: Known) -> None:
-        """Nothing concerns it."""
-        if known.made is not None and known.made.wanted.pattern is not None:
-            self._patterns.remove(known.made.wanted.pattern, known.id)
-        if known.made is not None and (wake_stream := known.made.wanted.wake_stream) is not None:
+        """Remove a subscription's pattern, links and wake stream from the index, and clear its definition."""
+        if known.definition is not None and known.definition.wanted.pattern is not None:
+            self._patterns.remove(known.definition.wanted.pattern, known.id)
+        if known.definition is not None and (wake_stream := known.definition.wanted.wake_stream) is not None:
             self._wakes[wake_stream] -= 1
             if not self._wakes[wake_stream]:
                 del self._wakes[wake_stream]
                 self._moved[wake_stream] = None
-        paths, known.links, known.made = list(known.links), {}, None
+        paths, known.links, known.definition = list(known.links), {}, None
         for path in paths:
             self._name(known, path)
         known.pending.clear()
@@ -266,15 +275,15 @@ class Subscribed:
     # ------------------------------------------------------------------------------------------------------- streams
 
     async def _look(self, path: str) -> None:
-        """A stream moved."""
+        """Re-evaluate a changed stream for every subscription that covers it."""
         for name in dict.fromkeys((*self._patterns.concerned(path), *self._named.get(path, ()))):
-            known = self.by_name.get(name)  # Others have their turn in between.
+            known = self.by_name.get(name)  # The subscription may have been removed while this task yielded.
             if known is not None and self.judge(known, path):
                 self._tell(known)
             await self._yield()
 
     async def _yield(self) -> None:
-        """Something was looked at: thousands of subscriptions may be to the same streams."""
+        """Yield to the event loop periodically, because thousands of subscriptions may cover one stream."""
         self._looked += 1
         if self._looked % SLICE == 0:
             await asyncio.sleep(0)
@@ -284,18 +293,21 @@ class Subscribed:
             told(known)
 
     def concerns(self, known: Known, path: str) -> bool:
-        """Whether a stream is linked, or will be once it is there."""
+        """Return whether a path is linked explicitly or by pattern. The stream does not have to exist."""
         return known.id in self._named.get(path, ()) or self.fits(known, path)
 
     def fits(self, known: Known, path: str) -> bool:
-        """Whether its pattern finds a stream. A wake is no work: two subscriptions to all would wake each other."""
+        """Return whether the subscription's pattern matches a path.
+
+        Wake streams never match. Otherwise, two subscriptions to ``**`` would wake each other in an endless loop.
+        """
         return path not in self._wakes and known.id in self._patterns.concerned(path)
 
     def judge(self, known: Known, path: str) -> bool:
-        """Find whether there is something to do in a stream; whether that is other than before."""
+        """Recompute whether a stream has pending work, and return whether that status changed."""
         found, link = self._streams.lifetimes.here(path), known.links.get(path)
         if not isinstance(found, tuple) and link is not None and not link.explicit:
-            del known.links[path]  # Another one that comes there begins anew.
+            del known.links[path]  # A stream that is recreated at this path starts unacknowledged.
         is_pending = isinstance(found, tuple) and found[1].tail > done(link, *found) and self.concerns(known, path)
         if is_pending == (path in known.pending):
             return False
@@ -306,7 +318,10 @@ class Subscribed:
         return True
 
     def has_pending(self, known: Known) -> bool:
-        """Whether there is something to do. What went of a stream by its age or size is told to nobody else."""
+        """Return whether the subscription has pending work.
+
+        Pending streams are checked again here, because retention trims a stream without a notification.
+        """
         while known.pending:
             path = next(iter(known.pending))
             self.judge(known, path)
@@ -316,6 +331,9 @@ class Subscribed:
 
 
 def done(link: Link | None, ref: StreamRef, meta: StreamMeta) -> int:
-    """So much of a stream need not be done any more, in bytes: it was, was there before, or is kept no longer."""
+    """Return the byte position up to which a stream needs no processing.
+
+    This covers data that was acknowledged, predates the link, was inherited by a fork, or was trimmed by retention.
+    """
     begins = max(meta.head, meta.parent.at if meta.parent is not None else 0)
     return max(begins, link.acked) if link is not None and link.stream == ref.id else begins

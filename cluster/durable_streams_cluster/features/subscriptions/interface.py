@@ -1,6 +1,6 @@
 """The typed subscription API that the HTTP routes and the gRPC servicer call.
 
-Its values are the SDK's, so a gateway passes them through unchanged.
+It uses the SDK's types, so a gateway can pass arguments and results through unchanged.
 """
 
 from collections.abc import Sequence
@@ -18,15 +18,15 @@ from durable_streams_client.types import (
 
 
 class SubscriptionApi(Protocol):
-    """Validates, authorizes and executes subscription requests. subscriptions.proto documents the operations.
+    """Interface that validates, authorizes and executes subscription requests.
 
-    Every method may raise ``SubscriptionError`` or ``ClusterError``.
+    subscriptions.proto documents the operations. Every method may raise ``SubscriptionError`` or ``ClusterError``.
     """
 
     async def create(
         self, name: str, spec: SubscriptionSpec, principal: OnBehalfOf, base_url: str
     ) -> tuple[SubscriptionInfo, bool]:
-        """Create a subscription or confirm it. Return it, and whether it is new."""
+        """Create a subscription idempotently. Return it, and whether this call created it."""
         ...
 
     async def get(self, name: str, principal: OnBehalfOf) -> SubscriptionInfo:

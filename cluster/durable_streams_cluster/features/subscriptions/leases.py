@@ -1,10 +1,11 @@
-"""Who may work on what a subscription has to do, as a value (PROTOCOL 7.3). Pure.
+"""The lease of a subscription and its state transitions, as pure functions (PROTOCOL 7.3).
 
-There is one wake at a time. It begins with a new generation; somebody is told of it, by a webhook or in a stream, until
-one takes it; and it ends when the work is done, is given back, or nobody was heard of for too long. Each step is
-written to the subscription's log, and only if nothing else was meanwhile: so of two who take a wake, one does.
+A subscription has at most one wake at a time, and each wake has a new generation. The leader delivers the wake to a
+webhook or a wake stream until a worker claims it. The wake ends when the worker completes or releases it, or when the
+lease expires. Each transition is a compare-and-append to the subscription's log, so only one of two racing claims
+succeeds.
 
-Times are cluster time, in milliseconds.
+All times are cluster time, in milliseconds.
 """
 
 import msgspec
@@ -12,60 +13,81 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 
-FIRST_RETRY_MS, LAST_RETRY_MS = 1_000, 60_000
-"""PROTOCOL 7.1."""
+FIRST_RETRY_MS, MAX_RETRY_DELAY_MS = 1_000, 60_000
+"""Bounds of the exponential backoff after a failed delivery (PROTOCOL 7.1)."""
 JITTER = 0.2
-LONGEST_SILENCE_MS = 600_000
-"""Where nobody takes a wake, it is told again after a lease's time, then twice as long, up to this."""
+MAX_REDELIVERY_DELAY_MS = 600_000
+"""Upper bound of the redelivery delay for an unclaimed wake, which starts at the lease TTL and doubles."""
 
 
 class Wake(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Somebody is to work, or does."""
+    """A notification of pending work, which one worker can claim.
+
+    The encoded field names are part of the stored format.
+    """
 
     id: str
     due_ms: int
-    """When somebody is told of it, if nobody took it; else when that one is given up."""
+    """Time of the next delivery if the wake is unclaimed, or else the time at which the lease expires."""
     holder: str | None = None
-    """Who took it."""
+    """Name of the worker that claimed the wake."""
     tries: int = 0
-    """How often somebody was told before."""
-    by: str = ""
-    """The request that took it."""
+    """Number of earlier delivery attempts."""
+    by: str = msgspec.field(default="", name="by")
+    """Idempotency key of the request that claimed the wake."""
 
 
 class Lease(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All that changes of a subscription, but for what it has read."""
+    """Wake state of a subscription.
+
+    The encoded field names are part of the stored format.
+    """
 
     generation: int = 0
-    """Of the newest wake."""
+    """Generation of the latest wake."""
     wake: Wake | None = None
-    """None: nobody works, and nobody was told to."""
+    """The active wake, or None if the subscription is idle."""
     failing: bool = False
-    """The last one who was to be told could not be."""
+    """Whether the last delivery attempt failed."""
     ended_by: str = ""
-    """The request that ended the last wake."""
+    """Idempotency key of the request that ended the last wake."""
 
 
 def woken(lease: Lease, wake_id: str, now_ms: int) -> Lease:
-    """There is something to do, and nobody does it: a wake begins."""
+    """Start an unclaimed wake with the next generation. It is due for delivery immediately."""
     assert lease.wake is None
     return Lease(lease.generation + 1, Wake(wake_id, now_ms))
 
 
 def claimed(lease: Lease, worker: str, wake_id: str, now_ms: int, ttl_ms: int, *, pending: bool, by: str) -> Lease:
-    """A worker wants to do it (PROTOCOL 7.2); ``wake_id`` is for the wake that begins if there is none.
+    """Grant the lease to a worker (PROTOCOL 7.2).
 
-    ``by``: names his request. Was it granted before, and is made again because nobody told him, it is granted still.
+    Args:
+        lease: The current lease.
+        worker: Name of the claiming worker.
+        wake_id: ID for the new wake, used only if there is no unclaimed wake.
+        now_ms: Current cluster time.
+        ttl_ms: Duration of the lease.
+        pending: Whether the subscription has pending work.
+        by: Idempotency key of the request. A retry of a granted claim succeeds again, because the worker may not have
+            received the first response.
+
+    Raises:
+        SubscriptionError: ``ALREADY_CLAIMED`` or ``NO_PENDING_WORK``.
     """
     wake = lease.wake
     if wake is not None and wake.holder is not None and now_ms < wake.due_ms:
         if by and wake.by == by:
-            return replace(lease, wake=replace(wake, due_ms=now_ms + ttl_ms))  # He begins only now.
+            # The worker starts only now, so it gets a full TTL.
+            return replace(lease, wake=replace(wake, due_ms=now_ms + ttl_ms))
         raise SubscriptionError(
-            "ALREADY_CLAIMED", f"{wake.holder!r} works on it", holder=wake.holder, generation=lease.generation
+            "ALREADY_CLAIMED",
+            f"lease is held by worker {wake.holder!r}",
+            holder=wake.holder,
+            generation=lease.generation,
         )
     if not pending:
-        raise SubscriptionError("NO_PENDING_WORK", "there is nothing to do")
+        raise SubscriptionError("NO_PENDING_WORK", "subscription has no pending work")
     if wake is None or wake.holder is not None:
         return Lease(lease.generation + 1, Wake(wake_id, now_ms + ttl_ms, worker, by=by))
     return Lease(lease.generation, replace(wake, holder=worker, due_ms=now_ms + ttl_ms, by=by))
@@ -75,51 +97,51 @@ def check(lease: Lease, generation: int, wake_id: str) -> Wake:
     """Return the wake that a worker refers to. Raises ``FENCED`` if it has ended (PROTOCOL 7.3)."""
     wake = lease.wake
     if wake is None or (lease.generation, wake.id) != (generation, wake_id):
-        raise SubscriptionError("FENCED", "this wake is over", generation=lease.generation)
+        raise SubscriptionError("FENCED", "wake has ended or was superseded", generation=lease.generation)
     return wake
 
 
 def heard(lease: Lease, now_ms: int, ttl_ms: int, worker: str) -> Lease:
-    """Somebody is at work: he has as much time again. It is ``worker``, if nobody had taken it."""
+    """Extend the lease to ``ttl_ms`` from now. If the wake is unclaimed, ``worker`` becomes its holder."""
     assert lease.wake is not None
     wake = replace(lease.wake, holder=lease.wake.holder or worker, due_ms=now_ms + ttl_ms, tries=0)
     return Lease(lease.generation, wake)
 
 
 def over(lease: Lease, by: str = "") -> Lease:
-    """It is done, given back, or given up. ``by``: names the request, if it was one."""
+    """End the wake on completion, release or expiry. The idempotency key identifies the request, if there is one."""
     return Lease(lease.generation, ended_by=by)
 
 
 def failed(lease: Lease, now_ms: int, luck: float, wake_id: str | None = None) -> Lease:
-    """Nobody could be told; the next try waits longer.
+    """Record a failed delivery and schedule the next attempt with exponential backoff.
 
     Args:
-        lease: With a wake that nobody took.
-        now_ms: Cluster time.
-        luck: From 0 to 1, at random.
-        wake_id: Of another wake that takes its place: who was told of this one may be at work, and was silent for too
-            long.
+        lease: The current lease, whose wake is unclaimed.
+        now_ms: Current cluster time.
+        luck: Random number between 0 and 1 that determines the jitter.
+        wake_id: ID of a replacement wake with the next generation. Pass it to fence a worker that may have received the
+            failed delivery.
     """
     wake = lease.wake
     assert wake is not None
-    wait_ms = min(FIRST_RETRY_MS << min(wake.tries, 16), LAST_RETRY_MS) * (1 + JITTER * (2 * luck - 1))
+    wait_ms = min(FIRST_RETRY_MS << min(wake.tries, 16), MAX_RETRY_DELAY_MS) * (1 + JITTER * (2 * luck - 1))
     generation = lease.generation + (wake_id is not None)
     return Lease(generation, Wake(wake_id or wake.id, now_ms + int(wait_ms), None, wake.tries + 1), failing=True)
 
 
 def anew(lease: Lease, wake_id: str) -> Lease:
-    """Another wake takes the place of one that somebody may have been told of, or not: his word counts no more."""
+    """Give the wake a new ID and generation, which fences any worker that may have received it."""
     assert lease.wake is not None
     return replace(lease, generation=lease.generation + 1, wake=replace(lease.wake, id=wake_id))
 
 
 def told_again(lease: Lease, now_ms: int) -> Lease:
-    """Nobody took what stands in the wake stream: another event follows."""
+    """Make an unclaimed wake due again, so that another event is appended to the wake stream."""
     assert lease.wake is not None
     return replace(lease, wake=replace(lease.wake, tries=lease.wake.tries + 1, due_ms=now_ms))
 
 
 def patience_ms(wake: Wake, ttl_ms: int) -> int:
-    """For so long nobody need take an event of the wake stream."""
-    return min(ttl_ms << min(wake.tries, 16), max(LONGEST_SILENCE_MS, ttl_ms))
+    """Return how long to wait for a claim before the wake event is repeated."""
+    return min(ttl_ms << min(wake.tries, 16), max(MAX_REDELIVERY_DELAY_MS, ttl_ms))

@@ -1,7 +1,10 @@
-"""So many at a time, in all and of each kind. Who waits for a place holds none, and so holds up nobody but his like.
+"""A concurrency limiter with a global limit and per-key quotas.
 
-Counter-example for locks one inside the other: who has the last places at a host, and waits until an owner may do more,
-keeps all other owners from that host.
+A request acquires all its slots atomically and holds none while it waits. It therefore delays only requests that need
+the same quotas.
+
+Nested semaphores would not work. A request that held the last slot of a host while it waited for a slot of its owner
+would block all other owners from that host.
 """
 
 import asyncio
@@ -12,19 +15,19 @@ from typing import NamedTuple
 
 
 class Share(NamedTuple):
-    """One of a kind is wanted."""
+    """A concurrency limit for one key, such as a host or an owner."""
 
     kind: str
     name: str
     most: int
-    """Of this kind and name at a time."""
+    """Maximum number of concurrent holders for this kind and name."""
 
 
 class Places:
-    """Those that want the same shares come in their order; of all others each has a turn."""
+    """Limiter that serves requests for the same quotas in FIFO order, and different sets of quotas round-robin."""
 
     def __init__(self, most: int) -> None:
-        """``most``: in all."""
+        """Create a limiter that allows ``limit`` concurrent holders in total."""
         self._most = most
         self._all = 0
         self._taken: Counter[Share] = Counter()
@@ -32,14 +35,14 @@ class Places:
 
     @asynccontextmanager
     async def take(self, *shares: Share) -> AsyncIterator[None]:
-        """Have a place, and one of each of ``shares``, all at once."""
+        """Hold one global slot and one slot of each quota, acquired atomically."""
         if shares in self._waiting or not self._has_room(shares):
             turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiting.setdefault(shares, deque()).append(turn)
             try:
                 await turn
             except asyncio.CancelledError:
-                if not turn.cancelled():  # The place came just then.
+                if not turn.cancelled():  # The slots were granted just before the cancellation.
                     self._give_back(shares)
                 raise
         else:
@@ -66,11 +69,11 @@ class Places:
             self._let_in(next_in)
 
     def _let_in(self, shares: tuple[Share, ...]) -> None:
-        """The first of these; the others come behind everybody else."""
+        """Admit the first waiter for these quotas, and move their queue to the end of the round-robin order."""
         waiting = self._waiting.pop(shares)
         while waiting:
             turn = waiting.popleft()
-            if not turn.done():  # Else he was called off.
+            if not turn.done():  # Skip cancelled waiters.
                 self._give(shares)
                 turn.set_result(None)
                 break

@@ -1,7 +1,7 @@
-"""A subscription, and what its log is made of. Pure.
+"""The state of a subscription and the records of its log, without I/O.
 
-The log is a stream of JSON that no client reads. Each message says what is other than before, and the newest counts: so
-it may be read from any place on, and some of it twice.
+The log is a JSON stream that clients cannot read. Each record sets new values and overrides earlier ones, so it is
+harmless to replay part of the log. The encoded field names are part of the stored format and must not change.
 """
 
 from collections.abc import Iterator, Mapping
@@ -13,44 +13,44 @@ from durable_streams_client.types import PendingStream
 from durable_streams_cluster.features.subscriptions.leases import Lease
 
 NEVER_ACKED = "-1"
-"""The acknowledged offset of a stream of which nothing is processed yet (PROTOCOL 8)."""
+"""The acknowledged offset of a stream in which nothing has been processed yet (PROTOCOL 8)."""
 
 
 class Wanted(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What was asked for, in one form: two subscriptions are the same if these are (PROTOCOL 6.2)."""
+    """A subscription's configuration in canonical form, so that equivalent ones compare equal (PROTOCOL 6.2)."""
 
     type: Literal["webhook", "pull-wake"]
     pattern: str | None = None
     streams: tuple[str, ...] = ()
-    """Sorted."""
+    """Paths to link explicitly, in sorted order."""
     webhook: str | None = None
-    """URL."""
+    """URL of the webhook."""
     wake_stream: str | None = None
     lease_ttl_ms: int = 30_000
     description: str | None = None
 
 
 class Made(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What never changes."""
+    """The immutable part of a subscription, which is set at creation."""
 
-    wanted: Wanted
-    at_ms: int
-    """Unix."""
-    url: str
-    """Where streams are, as whoever made it sees them: ``https://HOST/v1/stream``."""
+    wanted: Wanted = msgspec.field(name="wanted")
+    at_ms: int = msgspec.field(name="at_ms")
+    """Creation time, in Unix milliseconds."""
+    url: str = msgspec.field(name="url")
+    """URL prefix of streams as seen by the creator, such as ``https://HOST/v1/stream``."""
     owner: str | None = None
-    """Who may change it, where it is known who asks."""
+    """The principal that may modify the subscription, or None if it has no owner, as without authentication."""
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How much of a stream is done."""
+    """A subscription's cursor in one stream."""
 
     stream: int
-    """Its number: another one at the same path begins anew. 0: there was none yet."""
+    """Stream ID, or 0 if the stream did not exist. The cursor does not apply to a stream recreated at the path."""
     acked: int
-    """Bytes."""
+    """Acknowledged position, in bytes."""
     explicit: bool = False
-    """It was named, and not found by the pattern."""
+    """Whether the stream was linked by its path rather than matched by the pattern."""
 
 
 class Linked(NamedTuple):
@@ -71,62 +71,69 @@ class Linked(NamedTuple):
         return self.link.acked > 0 and self.tail != self.acked
 
     def to_pending(self) -> PendingStream:
-        """Return the part that a worker receives."""
+        """Return the representation that is sent to workers."""
         return PendingStream(self.path, self.explicit, self.acked, self.tail)
 
 
 class Change(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One message."""
+    """One record of a subscription's log."""
 
-    anew: bool = False
-    """What was said before counts no more."""
-    made: Made | None = None
-    """With this, the subscription is there."""
+    anew: bool = msgspec.field(default=False, name="anew")
+    """Whether this record discards all earlier state."""
+    made: Made | None = msgspec.field(default=None, name="made")
+    """The definition. The subscription exists once a record with this field is applied."""
     lease: Lease | None = None
     links: dict[str, Link | None] = {}
-    """By path; None: there is none any more."""
-    by: str = ""
-    """Chosen at random by who wrote it: he finds it, if he was not told whether it was written."""
+    """Updated links, by path. None removes a link."""
+    by: str = msgspec.field(default="", name="by")
+    """Random ID by which the writer recognizes this record after an append with an unknown outcome."""
 
 
-PART = 2_000
-"""Links of a message, where there are many."""
+MAX_LINKS_PER_RECORD = 2_000
+"""Maximum number of links in one record of a snapshot."""
 
 encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(list[Change]).decode
 
 
 def decode(body: bytes) -> list[Change]:
-    """What an append holds. Raises ValueError: it is none of a subscription's log."""
+    """Decode the records of one append.
+
+    Raises:
+        ValueError: The body does not consist of valid records.
+    """
     return _decode(b"[%b]" % body)
 
 
 def whole(made: Made, lease: Lease, links: Mapping[str, Link | None], by: str = "") -> Iterator[Change]:
-    """All of a subscription, in messages of which none is large. It is there with the last one."""
+    """Yield the complete state of a subscription as records of bounded size.
+
+    The first record resets the state. Only the last one carries the definition and the lease.
+    """
     paths = list(links)
-    for begin in range(0, max(len(paths), 1), PART):
-        part = {path: links[path] for path in paths[begin : begin + PART]}
-        is_last = begin + PART >= len(paths)
+    for begin in range(0, max(len(paths), 1), MAX_LINKS_PER_RECORD):
+        part = {path: links[path] for path in paths[begin : begin + MAX_LINKS_PER_RECORD]}
+        is_last = begin + MAX_LINKS_PER_RECORD >= len(paths)
         yield Change(begin == 0, made if is_last else None, lease if is_last else None, part, by)
 
 
 class Subscription:
-    """What the changes so far come to."""
+    """The state that results from applying a subscription's log."""
 
-    __slots__ = ("id", "lease", "links", "made")
+    __slots__ = ("definition", "id", "lease", "links")
 
     def __init__(self, name: str) -> None:
         self.id = name
-        self.made: Made | None = None
-        """None: it is not there yet."""
+        self.definition: Made | None = None
+        """The definition, or None while the subscription is still being created."""
         self.lease = Lease()
         self.links: dict[str, Link] = {}
 
     def take(self, change: Change) -> None:
-        """What comes next in its log."""
+        """Apply the next record of the log."""
         if change.anew:
-            self.made, self.lease, self.links = None, Lease(), {}
-        self.made = change.made or self.made
+            self.definition, self.lease, self.links = None, Lease(), {}
+        self.definition = change.made or self.definition
         self.lease = change.lease or self.lease
         for path, link in change.links.items():
             if link is None:

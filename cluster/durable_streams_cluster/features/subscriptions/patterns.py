@@ -1,7 +1,7 @@
-"""Whom a stream concerns, by its path (PROTOCOL 6.2). Pure.
+"""Matching of stream paths against subscription patterns (PROTOCOL 6.2).
 
-In a pattern ``*`` is one segment of a path, and ``**`` any number of them, also none; ``%2A`` is an asterisk that is
-part of a name. All patterns are one tree, so that ten thousand of them cost no more to ask than what is alike in them.
+In a pattern, ``*`` matches one path segment and ``**`` matches zero or more. ``%2A`` matches a literal asterisk. All
+patterns share one trie, so a lookup visits only those that match a prefix of the path, even among ten thousand.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -9,54 +9,54 @@ from itertools import takewhile
 
 ONE, ANY = "*", "**"
 CACHED = 10_000
-"""Paths of which it is known whom they concern."""
+"""Maximum number of paths whose match results are cached."""
 MOST_ANY = 4
-"""Of ``**`` in a pattern."""
+"""Maximum number of ``**`` segments in a pattern."""
 
 
 class _Node:
-    """What patterns have in common up to here."""
+    """A trie node, which represents a common prefix of patterns."""
 
-    __slots__ = ("after", "any", "loops", "one", "who")
+    __slots__ = ("children", "globstar", "is_globstar", "names", "star")
 
     def __init__(self, *, loops: bool = False) -> None:
-        self.after: dict[str, _Node] = {}
-        self.one: _Node | None = None
-        self.any: _Node | None = None
-        self.loops = loops
-        """Any segment leads here again."""
-        self.who: set[str] = set()
+        self.children: dict[str, _Node] = {}
+        self.star: _Node | None = None
+        self.globstar: _Node | None = None
+        self.is_globstar = loops
+        """Whether this is a ``**`` node, which consumes any segment without advancing."""
+        self.names: set[str] = set()
 
     def go(self, segment: str) -> Iterator["_Node"]:
-        if self.loops:
+        if self.is_globstar:
             yield self
-        if segment in self.after:
-            yield self.after[segment]
-        if self.one is not None:
-            yield self.one
+        if segment in self.children:
+            yield self.children[segment]
+        if self.star is not None:
+            yield self.star
 
     @property
     def is_empty(self) -> bool:
-        return not (self.after or self.one or self.any or self.who)
+        return not (self.children or self.star or self.globstar or self.names)
 
 
 class Patterns:
-    """Names, each with the patterns that it wants."""
+    """A trie that maps stream paths to the names of the subscriptions whose patterns match."""
 
     def __init__(self) -> None:
         self._root = _Node()
         self._found: dict[str, dict[str, None]] = {}
 
     def add(self, pattern: str, who: str) -> None:
-        """From now on streams like that concern ``who``."""
+        """Register a pattern for the subscription ``name``."""
         node = self._root
         for segment in pattern.split("/"):
             node = _made(node, segment)
-        node.who.add(who)
+        node.names.add(who)
         self._found.clear()
 
     def remove(self, pattern: str, who: str) -> None:
-        """No more."""
+        """Unregister a pattern for the subscription ``name``. Do nothing if it is not registered."""
         segments = pattern.split("/")
         nodes = [self._root]
         for segment in segments:
@@ -64,7 +64,7 @@ class Patterns:
             if node is None:
                 return
             nodes.append(node)
-        nodes[-1].who.discard(who)
+        nodes[-1].names.discard(who)
         for parent, segment, node in zip(nodes[-2::-1], segments[::-1], nodes[:0:-1], strict=True):
             if not node.is_empty:
                 break
@@ -72,7 +72,7 @@ class Patterns:
         self._found.clear()
 
     def concerned(self, path: str) -> Collection[str]:
-        """Who wants the stream at ``path``, in order; whether one does is found at once."""
+        """Return the names whose patterns match ``path``, sorted. Membership tests on the result take constant time."""
         found = self._found.get(path)
         if found is None:
             if len(self._found) >= CACHED:
@@ -84,24 +84,30 @@ class Patterns:
         here = _and_none({self._root})
         for segment in path.split("/"):
             here = _and_none(after for node in here for after in node.go(segment))
-        return {who for node in here for who in node.who}
+        return {who for node in here for who in node.names}
 
 
 def check(pattern: str) -> str:
-    """The pattern, if it is one. Raises ValueError."""
+    """Validate a pattern and return it.
+
+    Raises:
+        ValueError: The pattern is malformed.
+    """
     segments = pattern.split("/")
     if "" in segments:
-        raise ValueError("has an empty segment: no '//'")
+        raise ValueError("must not contain an empty segment ('//')")
     for segment in segments:
         if ONE in segment and segment not in (ONE, ANY):
-            raise ValueError(f"{segment!r}: an asterisk is a whole segment, or written %2A")
+            raise ValueError(
+                f"invalid segment {segment!r}: a wildcard must be a whole segment; use %2A for a literal '*'"
+            )
     if segments.count(ANY) > MOST_ANY:
-        raise ValueError(f"has more than {MOST_ANY} times {ANY}")
+        raise ValueError(f"must not contain more than {MOST_ANY} {ANY!r} segments")
     return pattern
 
 
 def beginning(pattern: str) -> str:
-    """What every path begins with that a pattern fits, perhaps among others."""
+    """Return the segments before the first wildcard. Every matching path starts with this prefix."""
     return "/".join(map(_literal, takewhile(lambda segment: segment not in (ONE, ANY), pattern.split("/"))))
 
 
@@ -111,41 +117,40 @@ def _literal(segment: str) -> str:
 
 def _next(node: _Node, segment: str) -> _Node | None:
     if segment == ONE:
-        return node.one
-    return node.any if segment == ANY else node.after.get(_literal(segment))
+        return node.star
+    return node.globstar if segment == ANY else node.children.get(_literal(segment))
 
 
 def _made(node: _Node, segment: str) -> _Node:
-    """The next one, new if there was none."""
     found = _next(node, segment)
     if found is None:
         found = _Node(loops=segment == ANY)
         if segment == ONE:
-            node.one = found
+            node.star = found
         elif segment == ANY:
-            node.any = found
+            node.globstar = found
         else:
-            node.after[_literal(segment)] = found
+            node.children[_literal(segment)] = found
     return found
 
 
 def _forget(node: _Node, segment: str) -> None:
     if segment == ONE:
-        node.one = None
+        node.star = None
     elif segment == ANY:
-        node.any = None
+        node.globstar = None
     else:
-        del node.after[_literal(segment)]
+        del node.children[_literal(segment)]
 
 
 def _and_none(nodes: Iterable[_Node]) -> set[_Node]:
-    """These, and where no segment at all leads from there."""
+    """Return the given nodes plus those that are reachable by matching ``**`` against zero segments."""
     found = set(nodes)
-    left = [node.any for node in found if node.any is not None]
+    left = [node.globstar for node in found if node.globstar is not None]
     while left:
         node = left.pop()
         if node not in found:
             found.add(node)
-            if node.any is not None:
-                left.append(node.any)
+            if node.globstar is not None:
+                left.append(node.globstar)
     return found

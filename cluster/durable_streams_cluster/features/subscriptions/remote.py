@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 class RemoteSubscriptions:
-    """Implements ``SubscriptionApi`` with the ``Subscriptions`` gRPC service."""
+    """Implementation of ``SubscriptionApi`` that calls a node's Subscriptions gRPC service."""
 
     def __init__(self, rpc: GrpcSubscriptions, timeout_s: float) -> None:
         self._rpc = rpc
@@ -77,11 +77,12 @@ class RemoteSubscriptions:
 
 
 async def _translate(call: Awaitable[T]) -> T:
-    """Await an SDK call and convert its errors to the server's."""
+    """Await an SDK call and convert SDK exceptions to server exceptions."""
     try:
         return await call
     except DurableStreamError as error:
-        # Only a rejection is about the client. An authentication error without one is about the gateway's own token.
+        # Only an error that carries a subscription rejection was caused by the client's request. An authentication
+        # error without one means that the node rejected the gateway's own token.
         if (reason := error.rejection) is None:
             raise convert.unasked_of(error) from error
         raise SubscriptionError(

@@ -18,9 +18,9 @@ from durable_streams_cluster.http_api.responses import Response
 
 JSON, JWK_SET = b"application/json", b"application/jwk-set+json"
 JWKS_CACHE_CONTROL = b"public, max-age=300"
-"""PROTOCOL 6.5."""
+"""Cache policy of the JWK set (PROTOCOL 6.5)."""
 WORKER_OPERATIONS = ("ack", "release")
-"""These are authorized by the worker token alone."""
+"""Operations that are authorized by the worker token alone."""
 _STATUS: Mapping[str, int] = {
     "INVALID_REQUEST": 400,
     "WEBHOOK_URL_REJECTED": 400,
@@ -28,7 +28,7 @@ _STATUS: Mapping[str, int] = {
     "FORBIDDEN": 403,
     "SUBSCRIPTION_NOT_FOUND": 404,
 }
-"""Every other error code is a 409."""
+"""HTTP status by error code. Codes that are not listed map to 409."""
 
 T = TypeVar("T")
 Operation = Literal["list", "create", "read", "delete", "link", "unlink", "claim", "ack", "release", "keys"]
@@ -40,7 +40,7 @@ class Route(NamedTuple):
     operation: Operation
     name: str = ""
     stream: str = ""
-    """The path to unlink."""
+    """For an unlink request, the path of the stream."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +56,7 @@ class RoutedRequest:
 
 
 class JsonHandler:
-    """Translates between HTTP bodies and statuses and the typed API."""
+    """Adapter between HTTP bodies and statuses and the typed subscription API."""
 
     def __init__(self, api: SubscriptionApi, max_path_bytes: int) -> None:
         self._api = api
@@ -65,7 +65,8 @@ class JsonHandler:
     async def handle(self, request: RoutedRequest) -> tuple[int, bytes]:
         """Execute a request and return the status and body of its response. May raise ``ClusterError``."""
         try:
-            if request.route.operation != "unlink":  # It ignores its body.
+            # The body of an unlink request is never decoded, so its size is not checked.
+            if request.route.operation != "unlink":
                 validation.check_size("body", len(request.body), validation.MAX_REQUEST_BYTES)
             validation.check_size("url", len(request.base_url), validation.MAX_URL_BYTES)
             return await self._execute(request)
@@ -105,7 +106,7 @@ class JsonHandler:
         return 204, b""
 
     async def _decode(self, request: RoutedRequest, decode: Callable[[bytes], T]) -> T:
-        """Decode the body. An invalid name or worker token takes precedence over a malformed body."""
+        """Decode the body. If it is malformed, report an invalid subscription name or worker token first."""
         try:
             return decode(request.body)
         except SubscriptionError:
@@ -183,5 +184,6 @@ def _routes(path: str) -> dict[str, Route]:
 
 def _no_route(methods: str) -> Response:
     if not methods:
-        return responses.problem(404, "NOT_FOUND", "nothing is here: see /v1/stream/__ds/subscriptions")
-    return responses.problem(405, "METHOD_NOT_ALLOWED", f"here are {methods}", ((b"allow", methods.encode()),))
+        return responses.problem(404, "NOT_FOUND", "unknown endpoint; see /v1/stream/__ds/subscriptions")
+    message = f"method not allowed; use {methods}"
+    return responses.problem(405, "METHOD_NOT_ALLOWED", message, ((b"allow", methods.encode()),))

@@ -101,7 +101,7 @@ def decode_worker(body: bytes) -> str:
 def decode_ack(body: bytes) -> AckBody:
     """Decode the body of an ack, a callback or a release."""
     document = _decode(body, AckBody)
-    validation.check_acks(document.acks)  # A release drops its acks, so nothing else would check them.
+    validation.check_acks(document.acks)  # Check here, because a release ignores its acks and never validates them.
     return document
 
 
@@ -109,7 +109,7 @@ def _decode(body: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body or b"{}", type=kind)
     except (msgspec.DecodeError, RecursionError) as error:  # DecodeError includes schema violations.
-        raise validation.invalid("body", f"is not what is asked for: {error}") from None
+        raise validation.invalid("body", f"is not a valid request: {error}") from None
 
 
 # ----------------------------------------------------------------------------------------------------------- responses

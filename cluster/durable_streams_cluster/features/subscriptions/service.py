@@ -1,7 +1,8 @@
-"""What may be asked of subscriptions, of any node (PROTOCOL 6, 7.1, 7.2).
+"""Operations on subscriptions, which any node can execute (PROTOCOL 6, 7.1, 7.2).
 
-Whatever changes one is an append to its log, made only if nothing else was appended since what it was decided on: so
-Raft's order decides between two workers, wherever they ask.
+Every change is a compare-and-append to the subscription's log: it succeeds only if the log has not grown since the
+state that the change is based on was read. The order of the Raft log thus decides between racing workers, even if they
+use different nodes.
 """
 
 import asyncio
@@ -30,21 +31,27 @@ from durable_streams_cluster.streams.outcomes import Appended
 
 JSON = "application/json"
 MOST = 10_000
-"""Subscriptions."""
-MOST_NAMED = 10_000
-"""Streams that one names; all nodes keep them in memory."""
+"""Maximum number of subscriptions in a cluster."""
+MAX_EXPLICIT_LINKS = 10_000
+"""Maximum number of explicit links per subscription. Every node keeps them in memory."""
 MOST_TOLD = 1_000
-"""Streams that a worker is told of at a time; of the others when he has done these."""
+"""Maximum number of streams handed to a worker at once. The remaining ones follow in later wakes."""
 TRIES = 50
-"""So often somebody else may come first."""
+"""Maximum number of compare-and-append attempts for one operation."""
 
 T = TypeVar("T")
 Decide = Callable[[Known], tuple[Change | None, T]]
-"""Returns the change to append, if any, and the result to return once it is committed. May raise SubscriptionError."""
+"""Function that computes the change to append, if any, and the result to return once it is committed.
+
+It may raise ``SubscriptionError``.
+"""
 
 
 class Subscriptions:
-    """Reads and changes subscriptions. Every method may raise ``ClusterError`` or ``SubscriptionError``."""
+    """Service that reads and modifies subscriptions.
+
+    Every method may raise ``ClusterError`` or ``SubscriptionError``.
+    """
 
     def __init__(
         self,
@@ -55,7 +62,11 @@ class Subscriptions:
         random: Random,
         public_url: str = "",
     ) -> None:
-        """``random`` cannot be guessed. ``public_url``: of streams, if that was said; else as who asks sees them."""
+        """Create the service.
+
+        The random number generator must be cryptographically secure. ``public_url`` is the configured URL prefix of
+        streams. If it is empty, each subscription uses the prefix that its creator saw.
+        """
         self._public_url = public_url
         self._group = group
         self._streams = streams
@@ -65,34 +76,39 @@ class Subscriptions:
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def now_ms(self) -> int:
-        """Cluster time."""
+        """Return the cluster time in milliseconds."""
         return self._group.cluster_time_ms()
 
     def new_wake(self) -> str:
-        """The name of a wake."""
+        """Generate an unguessable wake ID."""
         return f"w_{base64.urlsafe_b64encode(self._random.randbytes(12)).decode()}"
 
     def url_of(self, made: Made) -> str:
-        """What URLs of streams begin with for who works for a subscription."""
+        """Return the URL prefix of streams for the workers of a subscription."""
         return self._public_url or made.url
 
     def _new_name(self) -> str:
         return self._random.randbytes(6).hex()
 
-    # ---------------------------------------------------------------------------------------- subscriptions themselves
+    # ---------------------------------------------------------------------------------------------------- lifecycle
 
     async def create(self, name: str, wanted: Wanted, url: str, owner: str | None) -> bool:
-        """Make it, or find that it is there as asked; whether it is new (PROTOCOL 6.2)."""
+        """Create a subscription, unless it exists with the same spec. Return whether it is new (PROTOCOL 6.2)."""
         for _ in range(TRIES):
             known = await self.fresh(name)
-            if known is not None and known.made is not None:
-                if known.made.wanted != wanted:
-                    what = f"there is another subscription {name!r}: delete it first, or choose another name"
+            if known is not None and known.definition is not None:
+                if known.definition.wanted != wanted:
+                    what = (
+                        f"subscription {name!r} already exists with a different configuration; "
+                        "delete it or use another name"
+                    )
                     raise SubscriptionError("SUBSCRIPTION_ALREADY_EXISTS", what)
                 return False
             if known is None:
                 if len(self.subscribed.by_name) >= MOST:
-                    raise SubscriptionError("TOO_MANY_SUBSCRIPTIONS", f"there are {MOST} already")
+                    raise SubscriptionError(
+                        "TOO_MANY_SUBSCRIPTIONS", f"cluster has reached its limit of {MOST} subscriptions"
+                    )
                 await self._streams.create(Create(LOGS + name, JSON, None, None, False, b"", None, owner=owner))
                 continue
             made = Made(wanted, self._clock.wall_ms(), url, owner)
@@ -102,21 +118,22 @@ class Subscriptions:
         raise _too_busy()
 
     async def _write_all(self, known: Known, made: Made) -> bool:
-        """Begin the log anew; False: somebody else wrote to it."""
-        # Before anything is awaited: behind what another has made meanwhile, this one would take its place.
+        """Write the initial snapshot of a subscription. Return False if another writer appended to the log first."""
+        # Read the offset before the first await. A later value could lie after the records of a concurrent create, and
+        # this snapshot would then overwrite that subscription.
         offset = known.offset
         for change in model.whole(made, Lease(), await self._begin(made.wanted)):
-            told = await self._streams.append(_append(known.log, change, offset))
+            told = await self._streams.append(_append(known.log_path, change, offset))
             if not isinstance(told, Appended):
                 return False
             offset = told.next_offset
         return True
 
     async def _begin(self, wanted: Wanted) -> dict[str, Link | None]:
-        """All streams there are, as if all that they hold was done: only what comes from now on counts."""
+        """Link every covered stream at its tail, so that only later appends count as pending work."""
         links: dict[str, Link | None] = {path: self._at_tail(path, explicit=True) for path in wanted.streams}
         if wanted.pattern is not None:
-            async for path in self.subscribed.matching(wanted.pattern):
+            async for path in self.subscribed.matching_paths(wanted.pattern):
                 if path not in links:
                     links[path] = self._at_tail(path, explicit=False)
         return links
@@ -126,11 +143,11 @@ class Subscriptions:
         return Link(found[0].id, found[1].tail, explicit) if isinstance(found, tuple) else Link(0, 0, explicit)
 
     async def delete(self, name: str) -> None:
-        """End it; who works on it finds that there is none."""
+        """Delete a subscription. Later requests of its workers fail with ``SUBSCRIPTION_NOT_FOUND``."""
         await self._streams.delete(Delete(LOGS + name))
 
     async def link(self, name: str, paths: Iterable[str]) -> None:
-        """Link streams by name, at their tail unless they are linked already (PROTOCOL 6.4)."""
+        """Link streams explicitly (PROTOCOL 6.4). A new link starts at the tail; an existing one keeps its cursor."""
 
         def decide(known: Known) -> tuple[Change | None, None]:
             links: dict[str, Link | None] = {}
@@ -138,21 +155,24 @@ class Subscriptions:
                 link = known.links.get(path)
                 if path == known.settled.wanted.wake_stream:
                     raise SubscriptionError(
-                        "INVALID_REQUEST", f"{path!r} is the wake stream: each wake would ask for more"
+                        "INVALID_REQUEST", f"cannot link the wake stream {path!r}: each wake would trigger another one"
                     )
                 if link is not None and link.explicit:
                     continue
                 linked = self.linked(known, path) if self.subscribed.concerns(known, path) else None
                 links[path] = self._at_tail(path, explicit=True) if linked is None else _named(link, linked)
-            if len(known.named) + len(links) > MOST_NAMED:
-                why = f"a subscription names at most {MOST_NAMED} streams: give it a pattern, or make another one"
+            if len(known.explicit_paths) + len(links) > MAX_EXPLICIT_LINKS:
+                why = (
+                    f"a subscription can link at most {MAX_EXPLICIT_LINKS} streams explicitly; "
+                    "use a pattern or another subscription"
+                )
                 raise SubscriptionError("INVALID_REQUEST", why)
             return Change(links=links) if links else None, None
 
         await self.change(name, decide, fresh=True)
 
     async def unlink(self, name: str, paths: Iterable[str]) -> None:
-        """Link streams by name no more; where the pattern fits, they stay linked by that."""
+        """Remove explicit links. A stream that matches the pattern stays linked and keeps its cursor."""
 
         def decide(known: Known) -> tuple[Change | None, None]:
             links: dict[str, Link | None] = {}
@@ -167,23 +187,26 @@ class Subscriptions:
     # -------------------------------------------------------------------------------------------------------- workers
 
     async def claim(self, name: str, worker: str, idempotency_key: str) -> tuple[Lease, list[Linked], int]:
-        """Take what there is to do: the lease, the streams, and how long it lasts (ms) (PROTOCOL 7.2).
+        """Claim the pending work (PROTOCOL 7.2). A retry with the same idempotency key succeeds again.
 
-        See ``leases.claimed`` for the idempotency key.
+        Returns:
+            The lease, the pending streams, and the lease TTL in milliseconds.
         """
         wake_id = self.new_wake()
 
         def decide(known: Known) -> tuple[Change | None, tuple[Lease, list[Linked], int]]:
             wanted = known.settled.wanted
             if wanted.type != "pull-wake":
-                raise SubscriptionError("INVALID_REQUEST", "nobody claims what a webhook is told of")
+                raise SubscriptionError(
+                    "INVALID_REQUEST", "cannot claim a webhook subscription; claims require type pull-wake"
+                )
             pending, ttl_ms = self.subscribed.has_pending(known), wanted.lease_ttl_ms
             lease = leases.claimed(
                 known.lease, worker, wake_id, self.now_ms(), ttl_ms, pending=pending, by=idempotency_key
             )
             return Change(lease=lease) if lease != known.lease else None, (lease, self.pending(known), ttl_ms)
 
-        # What was acknowledged to anybody before is among what there is to do.
+        # Use a linearizable read, so that the pending work includes every append that completed before this claim.
         return await self.change(name, decide, fresh=True)
 
     async def ack(
@@ -214,7 +237,7 @@ class Subscriptions:
         return isinstance(found, tuple) and done(link, *found) < found[1].tail
 
     def _acked(self, known: Known, acks: Sequence[StreamAck]) -> dict[str, Link | None]:
-        """What is done now. Of what is gone meanwhile, and of what was done before, nothing need be said."""
+        """Return the links that the acks advance. Acks for deleted streams or earlier offsets are ignored."""
         links: dict[str, Link | None] = {}
         for ack in acks:
             path = ack.path.strip("/")
@@ -223,34 +246,34 @@ class Subscriptions:
                 continue
             ref, meta = found
             if not self.subscribed.concerns(known, path):
-                continue  # Unlinked since it was given out: what else is told of counts all the same.
+                continue  # The stream was unlinked after the wake was delivered. The other acks still apply.
             try:
                 offset = offsets.parse(ack.offset)
             except ValueError as error:
                 raise SubscriptionError("INVALID_OFFSET", f"{path!r}: {error}") from None
             place = read.locate(self._group.view, ref, meta, offset)
             if place in (read.Place.INSIDE, read.Place.BEYOND_TAIL):
-                raise SubscriptionError("INVALID_OFFSET", f"{path!r}: no append ends at {offset}")
+                raise SubscriptionError("INVALID_OFFSET", f"{path!r}: offset {offset} is not the end of an append")
             link = known.links.get(path)
             if place is read.Place.BOUNDARY and offset.position > done(link, ref, meta):
                 links[path] = Link(ref.id, offset.position, link is not None and link.explicit)
         return links
 
     def all_done(self, known: Known, work: Iterable[Linked]) -> dict[str, Link | None]:
-        """What says that all of that is done, of which a worker was told; more may have been done since."""
+        """Return the links that acknowledge all of ``work``. A cursor that is already further ahead is unchanged."""
         links: dict[str, Link | None] = {}
         for path, _, _, _, then in work:
             link, found = known.links.get(path) or Link(0, 0), self._streams.lifetimes.here(path)
             if not isinstance(found, tuple) or found[0].id != then.stream or not self.subscribed.concerns(known, path):
-                continue  # It is another one now.
+                continue  # The stream was deleted, recreated or unlinked in the meantime.
             if link.stream != then.stream or link.acked < then.acked:
                 links[path] = Link(then.stream, then.acked, link.explicit)
         return links
 
-    # ---------------------------------------------------------------------------------------------------- what is known
+    # ---------------------------------------------------------------------------------------------------------- queries
 
     def pending(self, known: Known) -> list[Linked]:
-        """What there is to do, as much as one worker is told of."""
+        """Return up to ``MAX_STREAMS_PER_WAKE`` streams with pending work."""
         found: list[Linked] = []
         for path in list(known.pending):
             linked = self.linked(known, path)
@@ -261,7 +284,7 @@ class Subscriptions:
         return found
 
     def linked(self, known: Known, path: str) -> Linked:
-        """A stream, and how much of it is done."""
+        """Return the subscription's progress in one stream."""
         found, link = self._streams.lifetimes.here(path), known.links.get(path)
         explicit = link is not None and link.explicit
         if not isinstance(found, tuple):
@@ -272,8 +295,8 @@ class Subscriptions:
         return Linked(path, explicit, offset, str(meta.tail_offset), Link(ref.id, meta.tail, explicit))
 
     async def all_linked(self, known: Known, most: int) -> list[Linked]:
-        """Streams that are linked, at most so many."""
-        paths = list(islice(known.named, most))
+        """Return up to ``limit`` linked streams, with explicit links first."""
+        paths = list(islice(known.explicit_paths, most))
         found: list[Linked] = []
         for number, path in enumerate(paths, 1):
             found.append(self.linked(known, path))
@@ -281,8 +304,8 @@ class Subscriptions:
                 await asyncio.sleep(0)
         pattern = known.settled.wanted.pattern
         if pattern is not None and len(found) < most:
-            async for path in self.subscribed.matching(pattern):
-                if path not in known.named and self.subscribed.concerns(known, path):
+            async for path in self.subscribed.matching_paths(pattern):
+                if path not in known.explicit_paths and self.subscribed.concerns(known, path):
                     found.append(self.linked(known, path))
                     if len(found) == most:
                         break
@@ -291,12 +314,13 @@ class Subscriptions:
     # ---------------------------------------------------------------------------------------------------------- changes
 
     async def change(self, name: str, decide: Decide[T], *, fresh: bool = False) -> T:
-        """Write down what ``decide`` says of the subscription as it is, and return what that answers.
+        """Append the change that ``decide`` computes from the current state, and return its result.
 
-        Unless ``fresh``, it is tried first with what is known here, which may be old: then another append came before,
-        or it is refused, and decided anew.
+        Unless ``fresh`` is set, the first attempt optimistically uses the local state, which may be stale. If the
+        append conflicts, or ``decide`` rejects the request or returns no change, the operation is retried after a
+        linearizable read.
         """
-        # Those who ask here wait for each other: else most of what they decide is in vain.
+        # Serialize the changes on this node. Otherwise, most concurrent attempts would conflict and be wasted.
         turn = self._turns.get(name)
         if turn is None:
             turn = self._turns[name] = asyncio.Lock()
@@ -309,7 +333,7 @@ class Subscriptions:
         for _ in range(TRIES):
             known = await self.there(name) if fresh else self.subscribed.by_name.get(name)
             was_fresh, fresh = fresh, True
-            if known is None or known.made is None:
+            if known is None or known.definition is None:
                 continue
             if perhaps is not None and await self._is_written(known, perhaps[0], by):
                 return perhaps[1]
@@ -325,9 +349,10 @@ class Subscriptions:
                 continue
             at = known.offset
             try:
-                told = await self._streams.append(_append(known.log, change, at, by))
+                told = await self._streams.append(_append(known.log_path, change, at, by))
             except OutcomeUnknown:
-                # It may still come, but only here: if another append does first, or this one again, it never will.
+                # The append may still commit, but only at this offset. Once the retry or any other append commits
+                # there, it no longer can.
                 perhaps = at, answer
                 continue
             if isinstance(told, Appended):
@@ -336,20 +361,24 @@ class Subscriptions:
         raise _too_busy()
 
     async def _is_written(self, known: Known, at: Offset, by: str) -> bool:
-        page = await self._streams.read(known.log, at, fresh=False)
+        page = await self._streams.read(known.log_path, at, fresh=False)
         return isinstance(page, Page) and bool(page.bodies) and model.decode(page.bodies[0])[0].by == by
 
     async def fresh(self, name: str) -> Known | None:
-        """The subscription, as new as anything that anybody was told before; perhaps it is not there yet."""
+        """Return a subscription after a linearizable read, or None if it has no log. Its creation may be incomplete."""
         await self._streams.head(LOGS + name)
         await self.subscribed.learn()
         return self.subscribed.by_name.get(name)
 
     async def there(self, name: str) -> Known:
-        """The same. Raises SubscriptionError: there is none."""
+        """Return a fully created subscription after a linearizable read.
+
+        Raises:
+            SubscriptionError: The subscription does not exist.
+        """
         known = await self.fresh(name)
-        if known is None or known.made is None:
-            raise SubscriptionError("SUBSCRIPTION_NOT_FOUND", f"there is no subscription {name!r}")
+        if known is None or known.definition is None:
+            raise SubscriptionError("SUBSCRIPTION_NOT_FOUND", f"subscription {name!r} does not exist")
         return known
 
 
@@ -360,9 +389,9 @@ def _append(log: str, change: Change, at: Offset, by: str = "") -> Append:
 
 
 def _named(link: Link | None, linked: Linked) -> Link:
-    """The same place in a stream that the pattern has found."""
+    """Convert a pattern match into an explicit link with the same cursor."""
     return Link(link.stream, link.acked, True) if link is not None else Link(linked.link.stream, 0, True)
 
 
 def _too_busy() -> SubscriptionError:
-    return SubscriptionError("CONFLICT", "too many others change it at the same time; try again")
+    return SubscriptionError("CONFLICT", "too many concurrent changes to this subscription; retry the request")

@@ -1,4 +1,4 @@
-"""The ``Subscriptions`` gRPC service. subscriptions.proto documents its methods."""
+"""The Subscriptions gRPC service. subscriptions.proto documents its methods."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
@@ -29,7 +29,7 @@ _GENERAL_CODES: Mapping[str, "Error.Code.ValueType"] = {
     "SUBSCRIPTION_NOT_FOUND": Error.NOT_FOUND,
     "SUBSCRIPTION_ALREADY_EXISTS": Error.CONFIG_MISMATCH,
 }
-"""The ``Error`` code, and thus the gRPC status, of each rejection. Every other one is SUBSCRIPTION."""
+"""The ``Error`` code, and thus the gRPC status, by rejection code. Unlisted codes map to SUBSCRIPTION."""
 
 _Method = Callable[[Principal, Any], Awaitable[Message]]
 
@@ -44,10 +44,10 @@ class _Delegable(Protocol):
 
 
 class SubscriptionsServicer:
-    """Translates between protobuf messages and the typed API."""
+    """Adapter between protobuf messages and the typed subscription API."""
 
     def __init__(self, api: SubscriptionApi, base_url: Callable[[], str]) -> None:
-        """``base_url`` returns the URL prefix of streams on this node."""
+        """Create the servicer. ``base_url`` is a callback that returns the URL prefix of streams on this node."""
         self._api = api
         self._base_url = base_url
 
@@ -133,7 +133,8 @@ async def _handle(method: _Method, caller: Caller, request: Message) -> Message:
     size = request.ByteSize()
     principal = await caller.asks(size)
     try:
-        if not principal.grants.is_gateway:  # A gateway has limited the HTTP body, and adds fields of its own.
+        # A gateway is exempt: it has already limited the HTTP body, and its request adds further fields.
+        if not principal.grants.is_gateway:
             validation.check_size("request", size, validation.MAX_REQUEST_BYTES)
         return await method(principal, request)
     except SubscriptionError as rejection:
@@ -144,7 +145,7 @@ async def _handle(method: _Method, caller: Caller, request: Message) -> Message:
 
 
 def _principal(caller: Principal, request: _Delegable) -> types.OnBehalfOf:
-    """Return the principal to authorize. Only a gateway may act on behalf of another one."""
+    """Return the principal to authorize. Only a gateway may act on behalf of another principal."""
     is_delegated = caller.grants.is_gateway and request.HasField("on_behalf_of")
     scopes = tuple(request.on_behalf_of.scopes) if is_delegated else caller.grants.texts
     return types.OnBehalfOf(scopes, caller.owner(request.on_behalf_of.owner))

@@ -28,7 +28,7 @@ LOG = f"{RESERVED}signing-keys"
 JSON = "application/json"
 DAY_MS = 24 * 3_600_000
 ROTATION_MS = 90 * DAY_MS
-"""The period for which one key signs."""
+"""Period during which one key is used for signing."""
 PUBLISH_BEFORE_MS, PUBLISH_AFTER_MS = DAY_MS, 7 * DAY_MS
 
 
@@ -36,9 +36,9 @@ class StoredKey(msgspec.Struct, frozen=True):
     """One message of the key stream."""
 
     secret: bytes
-    """32 random bytes."""
-    made_ms: int
-    """Unix time."""
+    """The private key: 32 random bytes."""
+    made_ms: int = msgspec.field(name="made_ms")
+    """Creation time, in Unix milliseconds. The encoded name is part of the stored format."""
 
 
 _encode = msgspec.json.Encoder().encode
@@ -88,17 +88,17 @@ class Keyring:
     """One node's view of the cluster's keys. Every method may raise ``ClusterError``."""
 
     def __init__(self, streams: Streams, now_ms: Callable[[], int], random_bytes: Callable[[int], bytes]) -> None:
-        """``now_ms`` returns Unix time, and ``random_bytes`` must be cryptographically secure."""
+        """Create the keyring. ``now_ms`` returns Unix time, and ``random_bytes`` must be cryptographically secure."""
         self._streams = streams
         self._now_ms = now_ms
         self._random_bytes = random_bytes
         self._keys: list[Key] = []
-        """Oldest first."""
+        """All keys read so far, oldest first."""
         self._offset = START
         self._reading = asyncio.Lock()
 
     async def current(self) -> Key:
-        """Return the key that signs now, and generate the next one if it is due."""
+        """Return the current signing key, and generate its successor if rotation is due."""
         if self._is_next_key_due():
             async with self._reading:
                 await self._read()
@@ -150,4 +150,4 @@ class Keyring:
         await self._streams.append(Append(LOG, JSON, new, False, None, None, self._offset))
         await self._read()
         if not self._keys:
-            raise Unavailable("the keys of this cluster cannot be read")
+            raise Unavailable("failed to read the cluster's webhook signing keys")

@@ -12,7 +12,7 @@ MAX_REQUEST_BYTES = 1 << 20
 MAX_URL_BYTES = 2048
 MAX_IDEMPOTENCY_KEY_BYTES = 64
 MAX_NAME_LENGTH = 256
-"""Applies to the names of subscriptions and of workers."""
+"""Maximum length of a subscription name or a worker name."""
 MAX_DESCRIPTION_CHARS = 1024
 MAX_STREAMS_PER_REQUEST = 1_000
 MIN_LEASE_MS, MAX_LEASE_MS = 1_000, 600_000
@@ -50,9 +50,9 @@ def normalize_spec(spec: SubscriptionSpec, max_path_bytes: int) -> Wanted:
     """Validate a configuration and return its canonical form, in which equivalent ones compare equal."""
     is_webhook = spec.type == "webhook"
     if is_webhook and spec.webhook is None:
-        raise invalid("webhook", 'is needed for a webhook: {"url": "https://..."}')
+        raise invalid("webhook", 'is required for type webhook, as in {"url": "https://..."}')
     if not is_webhook and not spec.wake_stream:
-        raise invalid("wake_stream", "is needed for pull-wake: the stream in which workers hear of work")
+        raise invalid("wake_stream", "is required for type pull-wake; it names the stream that receives wake events")
     if not MIN_LEASE_MS <= spec.lease_ttl_ms <= MAX_LEASE_MS:
         raise invalid("lease_ttl_ms", f"must be an integer from {MIN_LEASE_MS} to {MAX_LEASE_MS}")
     if spec.description is not None and len(spec.description) > MAX_DESCRIPTION_CHARS:
@@ -60,7 +60,7 @@ def normalize_spec(spec: SubscriptionSpec, max_path_bytes: int) -> Wanted:
     pattern = (spec.pattern or "").strip("/") or None
     streams = normalize_paths(spec.streams, max_path_bytes)
     if pattern is None and not streams:
-        raise invalid("pattern", "or streams is needed: what is this subscription to?")
+        raise invalid("pattern", "is required unless streams is given")
     if pattern is not None:
         try:
             _check_path(patterns.check(pattern).strip("/"), "pattern", max_path_bytes)
@@ -70,7 +70,7 @@ def normalize_spec(spec: SubscriptionSpec, max_path_bytes: int) -> Wanted:
         None if is_webhook else _check_path((spec.wake_stream or "").strip("/"), "wake_stream", max_path_bytes)
     )
     if wake_stream in streams:
-        raise invalid("wake_stream", "is one of streams: each wake would ask for the next one")
+        raise invalid("wake_stream", "must not be listed in streams: each wake would trigger another one")
     webhook = spec.webhook if is_webhook else None
     return Wanted(spec.type, pattern, streams, webhook, wake_stream, spec.lease_ttl_ms, spec.description)
 
@@ -78,7 +78,7 @@ def normalize_spec(spec: SubscriptionSpec, max_path_bytes: int) -> Wanted:
 def normalize_paths(paths: Sequence[str], max_path_bytes: int) -> tuple[str, ...]:
     """Validate stream paths and return them sorted, without duplicates or surrounding slashes."""
     if len(paths) > MAX_STREAMS_PER_REQUEST:
-        raise invalid("streams", f"names more than {MAX_STREAMS_PER_REQUEST} streams: use a pattern")
+        raise invalid("streams", f"has more than {MAX_STREAMS_PER_REQUEST} entries; use a pattern instead")
     return tuple(sorted({_check_path(each.strip("/"), "streams", max_path_bytes) for each in paths}))
 
 

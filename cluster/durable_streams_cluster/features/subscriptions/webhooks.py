@@ -16,20 +16,20 @@ if TYPE_CHECKING:
 
 
 class Webhooks:
-    """Those that a cluster may tell."""
+    """HTTP client for webhooks that enforces the ``webhooks.allow`` setting."""
 
     def __init__(self, patterns: tuple[str, ...]) -> None:
-        """``patterns``: of ``egress.allowlist``."""
+        """Create the client. ``patterns`` are URL patterns in the format of ``egress.allowlist``."""
         self._patterns = patterns
         self._allowed: Allowed | None = None
         self._upstreams: Upstreams | None = None
 
     def may_ask(self, url: str) -> bool:
-        """Whether one may be at this URL. What its host's name stands for is looked at each time that it is told."""
+        """Return whether the allowlist permits a URL. The resolved addresses are checked later, on delivery."""
         return self._know().target(url) is not None
 
     def host_of(self, url: str) -> str:
-        """See ``dispatcher.Hooks``."""
+        """Return the normalized host of a URL, or an empty string if the URL is not allowed."""
         target = self._know().target(url)
         return target.host if target is not None else ""
 
@@ -41,10 +41,15 @@ class Webhooks:
         return self._allowed
 
     async def ask(self, url: str, headers: dict[str, str], body: bytes) -> Answered:
-        """See ``dispatcher.Hooks``. No redirect is followed."""
+        """Send a POST request and return the response, without following redirects.
+
+        Raises:
+            WebhookUnreachableError: The URL is not allowed, or the request was certainly not delivered.
+            WebhookError: No complete response was received.
+        """
         target = self._know().target(url)
         if target is None:
-            raise Unreached("the setting webhooks.allow does not let it in any more")
+            raise Unreached("URL is no longer allowed by webhooks.allow")
         from durable_streams_cluster.egress import client
 
         if self._upstreams is None:
@@ -67,6 +72,6 @@ class Webhooks:
         return Answered(reply.status, told[:MOST_ANSWER])
 
     async def aclose(self) -> None:
-        """End every connection."""
+        """Close all connections."""
         if self._upstreams is not None:
             await self._upstreams.aclose()

@@ -27,15 +27,15 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 
 
 class Hooks(dispatcher.Hooks, Protocol):
-    """See ``webhooks.Webhooks``."""
+    """A webhook sender that also checks URLs against an allowlist."""
 
     def may_ask(self, url: str) -> bool:
-        """Whether one may be at this URL."""
+        """Return whether webhooks may be sent to a URL."""
         ...
 
 
 class Subscribing:
-    """The subscription components of one node."""
+    """The subscription components that run on a node."""
 
     def __init__(
         self,
@@ -48,7 +48,10 @@ class Subscribing:
         metrics: Metrics,
         public_url: str = "",
     ) -> None:
-        """``rng`` cannot be guessed; ``public_url``: as of ``Subscriptions``."""
+        """Build the components.
+
+        ``rng`` must be cryptographically secure. ``public_url`` is the configured URL prefix of streams, if any.
+        """
         subscribed = self.subscribed = Subscribed(group, streams)
         subscriptions = Subscriptions(group, streams, subscribed, clock, rng, public_url)
         keys = Keyring(streams, clock.wall_ms, rng.randbytes)
@@ -63,7 +66,7 @@ class Subscribing:
         abridging = Abridging(group, subscribed)
         subscribed.on_change.append(abridging.look)
         self.chores: list[Task] = [subscribed.run, waker.run, abridging.run]
-        """To be run from the start of the node, each for ever."""
+        """Background tasks that run from node startup until they are cancelled."""
 
 
 def http_routes(handler: JsonHandler, rng: Random, gateway: Gateway) -> HttpRoutes:

@@ -1,7 +1,8 @@
-"""Presence over HTTP (YJS-PROTOCOL 5.6 to 5.8, 5.10): ``?awareness=NAME`` of a document.
+"""Awareness over HTTP: requests to a document with ``?awareness=NAME`` (YJS-PROTOCOL 5.6 to 5.8, 5.10).
 
-Every document has the presence ``default``, and others as long as somebody uses them. What is said there is on no
-record (``rooms``); that one was made by PUT is (``paths``).
+Every document has the awareness stream ``default``. Any other one exists while it is in use, or after it was created
+with PUT. Awareness updates are kept only in memory (``rooms``). A PUT is persisted as an empty marker stream
+(``paths``).
 """
 
 from collections.abc import Mapping
@@ -24,16 +25,16 @@ from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Create, Delete
 
 NEEDED: Mapping[str, Operation] = {"PUT": "create", "DELETE": "delete"}
-"""Of a document. All else takes that it may be read."""
+"""Scope on the document that each method requires. All other methods require ``read``."""
 MOST_BYTES = 64 * KIB
-"""Of what is said at a time."""
+"""Maximum size of one awareness update."""
 
 
 class Presence:
-    """Of one gateway."""
+    """HTTP handler for the awareness streams of documents."""
 
     def __init__(self, gateway: Gateway, streams: Streams, rooms: Rooms, live: LiveReads, clock: Clock) -> None:
-        """``live`` reads the rooms."""
+        """Create the handler. ``live`` must serve its reads from ``rooms``."""
         self._gateway = gateway
         self._streams = streams
         self._rooms = rooms
@@ -41,19 +42,22 @@ class Presence:
         self._clock = clock
 
     def drain(self) -> None:
-        """End every live read, and new ones once they were told what is here."""
+        """End all live reads. New ones end as soon as they have received the buffered updates."""
         self._live.drain()
 
     async def serve(
         self, request: Request, document: Document, query: Mapping[str, str], headers: Headers, who: Principal
     ) -> Response | None:
-        """Answer; None: that was done by ``request.send``. Whoever may read a document may say that they are there."""
+        """Handle a request. Return None if the response was already sent with ``request.send``.
+
+        The read scope on a document is enough to publish awareness updates for it.
+        """
         record = document.presence(query["awareness"])
         who.check(NEEDED.get(request.method, "read"), document.place)
         found = await self._streams.read(document.log, From.NOW, 1)
         if not isinstance(found, Page):
             return responses.of_read(found)
-        # Nobody hears what was said at a document that had this name before.
+        # Include the stream ID, so that a recreated document does not inherit the updates of its predecessor.
         room = f"{document.log}?{query['awareness']}@{found.stream}"
         match request.method:
             case "GET":
@@ -87,7 +91,7 @@ class Presence:
         return response
 
     async def _is_there(self, record: str, room: str) -> bool:
-        """It was made, or somebody uses it."""
+        """Return whether an awareness stream is the default one, is in use, or was created with PUT."""
         return (
             record.endswith(f"/{DEFAULT}")
             or self._rooms.is_used(room)
@@ -110,7 +114,7 @@ class Presence:
         return Response(200, [*COMMON, kind, responses.next_offset(at), (b"cache-control", caching.NO_STORE)])
 
     async def _delete(self, record: str, room: str) -> Response:
-        """What every document has comes back at once."""
+        """Delete an awareness stream. The default one is only cleared, because it always exists."""
         if not await self._is_there(record, room):
             return _missing()
         self._rooms.clear(room)
@@ -119,4 +123,4 @@ class Presence:
 
 
 def _missing() -> Response:
-    return responses.problem(404, "STREAM_NOT_FOUND", "this document has no presence of that name")
+    return responses.problem(404, "STREAM_NOT_FOUND", "awareness stream does not exist in this document")

@@ -1,8 +1,9 @@
-"""Documents of Yjs are merged by the leader as soon as enough was written to them.
+"""Compaction of Yjs documents, which the leader runs once enough updates have accumulated.
 
-What many updates come to, one or a few, takes the place of the log's beginning (``streams.compaction``), and ends where
-the last of them did. Whoever stands before reads all of it, which does no harm: updates may come twice. So nobody ever
-has to begin anew, no update is lost whatever dies between the steps, and a deletion leaves nothing behind.
+The leader merges the updates in the prefix of a document's stream into one or a few updates. These replace the prefix
+(``streams.compaction``) and end at the same offset. A reader whose offset lies inside the prefix reads all of the
+merged updates, which is harmless because Yjs updates are idempotent. As a result, readers never have to restart, a
+crash at any step loses no update, and deleting the document leaves no separate snapshot to clean up.
 """
 
 import asyncio
@@ -20,22 +21,26 @@ from durable_streams_cluster.streams import retention
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
-AT_A_TIME = 16 * MIB
-"""Bytes of updates that are merged together with what is there."""
+MAX_MERGE_BYTES = 16 * MIB
+"""Maximum size of the new updates that one compaction merges into the compacted prefix."""
 REMEMBERED = 10_000
 CALM_S = 5.0
-"""After so long without a change, a document is merged that would else wait for more."""
+"""Time without writes after which a document is idle, and a lower compaction threshold applies."""
 HANDED_ON_S = 60.0
-"""So long nodes that follow remember what was written: whoever leads next goes on with what the last one had begun."""
+"""Time for which followers remember written documents, so that a new leader can resume their compaction."""
 
 log = logging.getLogger(__name__)
 
 
 class Documents:
-    """Of the node that leads; one after the other."""
+    """Background task that compacts documents, one at a time, while this node is the leader."""
 
     def __init__(self, group: GroupHandle, merger: Merger, after: int, most: int) -> None:
-        """``after``: bytes of updates that are worth it; ``most``: of one that others are merged to."""
+        """Create the compactor.
+
+        ``threshold_bytes`` is the amount of new updates that triggers a compaction. ``max_update_bytes`` is the size
+        limit of one merged update.
+        """
         self._group = group
         self._view = self._group.view
         self._merger = merger
@@ -43,27 +48,27 @@ class Documents:
         self._after = after
         self._most = most
         self._grown: dict[str, bool] = {}
-        """Whether they are calm."""
+        """Paths of the documents to check, each mapped to whether the document is idle."""
         self._written: dict[str, float] = {}
-        """When something was last written to each, the oldest first."""
+        """Event loop time of the last write to each document, oldest first."""
         self._some = asyncio.Event()
         self._rests: dict[StreamRef, int] = {}
-        """Documents that are left alone until they have grown so far (bytes)."""
+        """Documents to skip until their tail reaches a position, in bytes."""
         group.notifier.subscribe(self._moved)
 
     def _moved(self, path: str) -> None:
-        """Something was written to a document, perhaps."""
+        """Record a possible write to a document, and queue the document if this node is the leader."""
         if not path.startswith(LOGS):
             return
         self._written.pop(path, None)
         if len(self._written) < REMEMBERED:
             self._written[path] = asyncio.get_running_loop().time()
-        if self._group.is_active_leader:  # The leader does it.
+        if self._group.is_active_leader:
             self._grown[path] = False
             self._some.set()
 
     async def calm(self) -> None:
-        """Look again at what nobody writes to any more, for ever."""
+        """Queue documents for another check once they become idle. Runs until cancelled."""
         while True:
             await asyncio.sleep(CALM_S)
             leads = self._group.is_active_leader
@@ -75,7 +80,7 @@ class Documents:
                     self._some.set()
 
     async def run(self) -> None:
-        """For ever, until cancelled."""
+        """Check and compact queued documents until cancelled."""
         while True:
             await self._some.wait()
             self._some.clear()
@@ -86,9 +91,9 @@ class Documents:
                 except StorageError as error:
                     self._group.fail(error)
                 except (Changed, ClusterError) as error:
-                    log.info("%s is not merged now: %s", path, error)
-                except Exception:  # Whatever a document holds, it ends no leader.
-                    log.exception("%s is not merged", path)
+                    log.info("document compaction aborted", extra={"fields": {"path": path, "error": str(error)}})
+                except Exception:  # The content of a document must never crash the leader.
+                    log.exception("document compaction failed", extra={"fields": {"path": path}})
                 await asyncio.sleep(0)
 
     async def _look_at(self, path: str, *, calm: bool) -> None:
@@ -98,14 +103,15 @@ class Documents:
             return
         base = meta.base
         merged, left = (base.upto, base.size) if base is not None else (0, 0)
-        # What is left is written anew each time: so the more it is, the more there has to be to it. Whoever opens it
-        # reads each update: so while nobody writes, few of them shall be left.
+        # Every compaction rewrites the whole compacted prefix, so the threshold grows with its size. An idle document
+        # has a lower threshold, because a client that opens it has to read every unmerged update.
         worth = max(self._after // 4, left // 128) if calm else max(self._after, left // 2)
         if meta.tail - merged < worth or meta.tail < self._rests.get(ref, 0):
             return
-        upto = retention.last_begins(self._view, ref, meta)  # The last one of all stays where it is.
+        upto = retention.last_begins(self._view, ref, meta)  # The last append is never compacted.
         if upto - merged < worth // 2 or (calm and meta.tail - upto > len(NOTHING)):
-            # So it must not be much. Once this is stored, the document is looked at again.
+            # Too much data is in the last append. Add an empty update after it, so that it can be compacted. That write
+            # triggers another check of the document.
             await self._group.propose(Append(path, BINARY, NOTHING, False, None, None), COMMAND_BYTES)
             return
         await self._merge(path, ref, meta, merged, upto)
@@ -113,22 +119,30 @@ class Documents:
     async def _merge(self, path: str, ref: StreamRef, meta: StreamMeta, done: int, upto: int) -> None:
         updates, begins, end = bytearray(), 0, 0
         async for ends, body in appends(self._view, ref, meta, 0, upto):
-            if end > done and ends - done > AT_A_TIME:
+            if end > done and ends - done > MAX_MERGE_BYTES:
                 break
             updates += body
             begins, end = end, ends
         try:
             merged = await self._merger.merge(bytes(updates))
         except Unavailable as error:
-            log.warning("%s is not merged now: %s", path, error)
+            log.warning(
+                "document compaction postponed; merge process unavailable",
+                extra={"fields": {"path": path, "error": str(error)}},
+            )
             self._rest(ref, meta.tail + self._after)
             return
         except ValueError as error:
-            log.warning("%s is not merged: %s", path, error)
+            log.warning(
+                "document compaction skipped; invalid update", extra={"fields": {"path": path, "error": str(error)}}
+            )
             self._rest(ref, 2 * meta.tail)
             return
         if max(map(len, merged)) > self._most:
-            log.warning("%s is not merged: it comes to one update of %d bytes", path, max(map(len, merged)))
+            log.warning(
+                "document compaction skipped; merged update is too large",
+                extra={"fields": {"path": path, "bytes": max(map(len, merged)), "max_bytes": self._most}},
+            )
             self._rest(ref, 2 * meta.tail)
             return
         now_ms = self._group.cluster_time_ms()
@@ -137,7 +151,7 @@ class Documents:
         except (Changed, ClusterError):
             self._beginnings.give_up(path, ref)
             raise
-        log.info("merged %s: of %d bytes, %d are left", path, end, left)
+        log.info("compacted document", extra={"fields": {"path": path, "bytes_before": end, "bytes_after": left}})
         self._moved(path)
 
     def _rest(self, ref: StreamRef, grown: int) -> None:

@@ -1,13 +1,15 @@
-"""What becomes of many updates: few, which say the same, and no more than is still needed of it. Pure.
+"""Merging of many Yjs updates into a few equivalent, smaller ones, without I/O.
 
-Whoever reads it comes to the document that the updates make one after the other. It is what they consist of, sorted:
+Applying the result yields the same document as applying the inputs in order. The result contains the items of the
+inputs, sorted by client and clock, with these reductions:
 
-* of what comes twice, the first counts, as for a reader;
-* of what was deleted, only its place is kept, by which others find theirs;
-* what was written in one go is one piece: of the same client, each part to the right of the one before, and all to the
-  left of the same. Whoever wrote between two parts says so by naming them, and readers cut the piece there.
+* If a clock range occurs twice, the first occurrence wins, as it does in a client.
+* Deleted items lose their content. They remain as tombstones, because other items refer to their IDs.
+* Consecutive items of one client are joined if each was inserted directly after the previous one and all have the same
+  right origin. An item that was inserted between two of them refers to their IDs, and clients split the joined item
+  there.
 
-What builds on something that is not there yet stays, for when that comes.
+Items whose dependencies are missing are kept, because the dependencies may arrive later.
 """
 
 import sys
@@ -34,19 +36,22 @@ from durable_streams_cluster.features.yjs.update_codec import (
 )
 
 LONGEST = 64 * KIB
-"""A piece is not made longer than that, so that there are parts."""
+"""Length beyond which items are not joined, so that the result can be split into several updates."""
 PLACE_BYTES = 16
-"""Of a piece, besides its content, more or less."""
+"""Estimated encoded size of an item without its content."""
 CUT = "\N{REPLACEMENT CHARACTER}"
-"""Stands for each half of a character that was cut."""
+"""Replacement for each half of a surrogate pair that was split."""
 GROWING = (GONE, DELETED, TEXT, *LISTS)
-"""What can be longer."""
+"""Item kinds that can be joined."""
 
 
 def merge(updates: Iterable[bytes], most: int) -> list[bytes]:
-    """Updates for all of these: one, or as many as it takes if it came to more than ``most`` bytes.
+    """Merge updates into one, or into several if the result exceeds about ``max_bytes``.
 
-    Always one if text is formatted. Raises ValueError: one of them cannot be read.
+    The result is always a single update if the document contains formatted text.
+
+    Raises:
+        ValueError: An update is malformed.
     """
     written: dict[int, list[Piece]] = {}
     deleted: dict[int, list[tuple[int, int]]] = {}
@@ -58,8 +63,8 @@ def merge(updates: Iterable[bytes], most: int) -> list[bytes]:
                 _add(written.setdefault(each.client, []), each)
     gone = {client: _united(ranges) for client, ranges in deleted.items()}
     kept = {client: list(_one_piece(_without(pieces, gone.get(client, [])))) for client, pieces in written.items()}
-    # Browsers tidy up behind each update that they read: where the text between two marks has not come yet, they would
-    # take the marks away, and tell others to.
+    # Browser clients clean up formatting after each update that they apply. If the text between two formatting marks
+    # were in a later update, they would delete the marks and send that deletion to the other clients.
     if any(piece.kind == FORMAT for pieces in kept.values() for piece in pieces):
         most = sys.maxsize
     parts, size = [dict[int, list[Piece]]()], 0
@@ -74,7 +79,8 @@ def merge(updates: Iterable[bytes], most: int) -> list[bytes]:
 
 def _update(written: dict[int, list[Piece]], gone: dict[int, list[tuple[int, int]]]) -> bytes:
     parts = [number(len(written))]
-    for client in sorted(written, reverse=True):  # Readers are faster so.
+    # Clients apply an update faster if client IDs are in descending order.
+    for client in sorted(written, reverse=True):
         pieces = list(_without_gaps(written[client]))
         parts += number(len(pieces)), number(client), number(pieces[0].clock), *map(write, pieces)
     parts.append(number(len(gone)))
@@ -94,11 +100,14 @@ def _without_gaps(pieces: list[Piece]) -> Iterator[Piece]:
 
 
 def _in_order(written: dict[int, list[Piece]]) -> Iterator[Piece]:
-    """All, each behind what it builds on: else readers put it aside, and try again with each part."""
+    """Yield all items, each after its dependencies.
+
+    Otherwise, clients would have to buffer an item and retry it after every update.
+    """
     waiting = {client: deque(pieces) for client, pieces in written.items()}
     for first, pieces in written.items():
         stack, wanted = [(first, pieces[-1].clock)], {first}
-        """Clients, and how far they are needed; the last one first."""
+        """Pairs of a client and the clock up to which its items are needed. The top entry is processed first."""
         while stack:
             client, upto = stack[-1]
             left = waiting[client]
@@ -116,7 +125,7 @@ def _in_order(written: dict[int, list[Piece]]) -> Iterator[Piece]:
 
 
 def _add(pieces: list[Piece], new: Piece) -> None:
-    """Put it among those of its client, which are sorted: what is not there yet of it."""
+    """Insert the parts of ``new`` that are not yet present into the sorted items of its client."""
     if not pieces or new.clock >= pieces[-1].end:
         pieces.append(new)
         return
@@ -132,7 +141,7 @@ def _add(pieces: list[Piece], new: Piece) -> None:
 
 
 def _part(piece: Piece, begin: int, end: int) -> Piece:
-    """What is between two clocks."""
+    """Return the part of an item from clock ``start`` up to, but excluding, clock ``end``."""
     if (begin, end) == (piece.clock, piece.end):
         return piece
     first, behind = begin - piece.clock, end - piece.clock
@@ -151,12 +160,12 @@ def _text(text: str, first: int, behind: int) -> str:
 
 @lru_cache(maxsize=1)
 def _units(text: str) -> bytes:
-    """A text that is cut in a thousand places is encoded once."""
+    """Encode text as UTF-16. The cache avoids encoding a text again for each of its many splits."""
     return text.encode("utf-16-le")
 
 
 def _united(ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    """The same, sorted and apart."""
+    """Return the union of the ranges as a sorted list of disjoint ranges."""
     found: list[tuple[int, int]] = []
     for begin, end in sorted(ranges):
         if found and begin <= found[-1][1]:
@@ -167,7 +176,7 @@ def _united(ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 def _without(pieces: list[Piece], gone: list[tuple[int, int]]) -> Iterator[Piece]:
-    """Only the places of what is gone. Of a type, its parts need more than that."""
+    """Yield the items with deleted ranges replaced by tombstones. Types are kept, because their children need them."""
     at = 0
     for piece in pieces:
         while at < len(gone) and gone[at][1] <= piece.clock:
@@ -184,7 +193,7 @@ def _without(pieces: list[Piece], gone: list[tuple[int, int]]) -> Iterator[Piece
 
 
 def _one_piece(pieces: Iterable[Piece]) -> Iterator[Piece]:
-    """What was written in one go is one."""
+    """Join runs of consecutive items into single items."""
     run: list[Piece] = []
     for piece in pieces:
         if run and not (_goes_on(run[-1], piece) and piece.end - run[0].clock < LONGEST):
@@ -200,7 +209,7 @@ def _goes_on(left: Piece, piece: Piece) -> bool:
         return False
     if piece.kind == GONE:
         return True
-    # Of the values of a key, the last one counts, and the others are gone.
+    # Values of a map key are never joined: only the last one is live, and the earlier ones are deleted.
     follows = piece.origin == (piece.client, piece.clock - 1) and piece.right == left.right
     return follows and (piece.kind not in LISTS or not (piece.keyed or left.keyed))
 

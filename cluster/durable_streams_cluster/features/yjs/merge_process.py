@@ -1,4 +1,7 @@
-"""Has updates merged and checked by another process: it may take a second, and would hold this one's loop for it."""
+"""Client of the subprocess that merges and validates Yjs updates.
+
+A merge can take a second, which is too long to block the event loop.
+"""
 
 import asyncio
 import contextlib
@@ -10,12 +13,12 @@ from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.features.yjs.merge_worker import CHECK, DONE, MERGE, message
 
 IDLE_S = 10.0
-"""After so long without work the process ends. To start one takes a fifth of a second."""
+"""Idle time after which the subprocess exits. Starting it again takes about 0.2 seconds."""
 LIMIT_S = 120.0
 
 
 class Merger:
-    """Does one thing after the other."""
+    """Handle to the subprocess, which is started on demand and handles one request at a time."""
 
     def __init__(self) -> None:
         self._turn = asyncio.Lock()
@@ -23,15 +26,25 @@ class Merger:
         self._idle: asyncio.TimerHandle | None = None
 
     async def merge(self, updates: bytes) -> list[bytes]:
-        """Few that say the same (``merge``). All stand behind their lengths. Raises ValueError, Unavailable."""
+        """Merge updates into a few equivalent ones. Every input and output update is length-prefixed.
+
+        Raises:
+            ValueError: An update is malformed.
+            Unavailable: The subprocess failed or timed out.
+        """
         return list(map(lib0.frame, lib0.split(await self._ask(MERGE, updates))))
 
     async def check(self, updates: bytes) -> None:
-        """Raise ValueError: a client could not read one of them. Raises Unavailable."""
+        """Check that clients can decode the length-prefixed updates.
+
+        Raises:
+            ValueError: An update is invalid.
+            Unavailable: The subprocess failed or timed out.
+        """
         await self._ask(CHECK, updates)
 
     async def aclose(self) -> None:
-        """End the process, whatever it does."""
+        """Kill the subprocess, even if it is handling a request."""
         process, self._process = self._process, None
         if self._idle is not None:
             self._idle.cancel()
@@ -48,8 +61,9 @@ class Merger:
                     done, answer = await self._answer(asked)
             except (OSError, asyncio.IncompleteReadError, TimeoutError) as error:
                 await self.aclose()
-                raise Unavailable(f"updates cannot be merged: {type(error).__name__} {error}") from None
-            except BaseException:  # Its answer would be taken for that of the next one.
+                raise Unavailable(f"Yjs merge process failed: {type(error).__name__} {error}") from None
+            # On cancellation, the unread response would be mistaken for the response to the next request.
+            except BaseException:
                 await self.aclose()
                 raise
             self._idle = asyncio.get_running_loop().call_later(IDLE_S, self._rest)
@@ -73,7 +87,7 @@ class Merger:
         return head[:1] == DONE, await out.readexactly(int.from_bytes(head[1:], "big"))
 
     def _rest(self) -> None:
-        """Let the process end by itself."""
+        """Close the stdin of the subprocess, which makes it exit."""
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
             self._process = None

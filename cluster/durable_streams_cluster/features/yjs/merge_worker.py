@@ -1,7 +1,8 @@
 """Entry point of the subprocess that merges and validates Yjs updates for ``merge_process``.
 
-It reads a request at a time: what to do, a length of four bytes, and frames. It answers in the same way: ``+`` and the
-result, or ``-`` and why there is none. It ends with its input.
+Requests and responses consist of a kind byte, a four-byte big-endian length and a payload. The payload of a request is
+a sequence of length-prefixed updates. A response has the kind ``+`` with the result, or ``-`` with an error message.
+The process handles one request at a time and exits at the end of its input.
 """
 
 import os
@@ -14,32 +15,36 @@ from durable_streams_cluster.features.yjs import merge
 from durable_streams_cluster.features.yjs.update_codec import check
 
 NICE = 10
-PART_BYTES = 256 * KIB
-"""Of an update that others are merged to: what is stored at a time holds up whoever writes elsewhere."""
+TARGET_UPDATE_BYTES = 256 * KIB
+"""Target size of one merged update. Storing a larger one at once would delay writes to other streams."""
 MERGE, CHECK, DONE, FAILED = b"m", b"c", b"+", b"-"
 
 
 def message(kind: bytes, content: bytes) -> bytes:
-    """As both sides write one."""
+    """Encode a request or a response."""
     return kind + len(content).to_bytes(4, "big") + content
 
 
 def done(kind: bytes, content: bytes) -> bytes:
-    """What comes of a request. Raises ValueError."""
+    """Execute a request and return the payload of its response.
+
+    Raises:
+        ValueError: An update is invalid.
+    """
     updates = lib0.split(content)
     if kind == MERGE:
-        return b"".join(map(lib0.frame, merge.merge(updates, PART_BYTES)))
+        return b"".join(map(lib0.frame, merge.merge(updates, TARGET_UPDATE_BYTES)))
     for each in updates:
         check(each)
     return b""
 
 
 def main(asked: BinaryIO, told: BinaryIO) -> None:
-    """Answer until nothing more is asked."""
+    """Serve requests until the end of the input."""
     while head := asked.read(5):
         try:
             answer = message(DONE, done(head[:1], asked.read(int.from_bytes(head[1:], "big"))))
-        except Exception as error:  # Whatever is in them, the next request is another one.
+        except Exception as error:  # A bad update must not affect later requests.
             answer = message(FAILED, f"{type(error).__name__}: {error}".encode())
         told.write(answer)
         told.flush()

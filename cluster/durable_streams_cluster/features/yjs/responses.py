@@ -1,4 +1,4 @@
-"""What the answers about documents have in common (YJS-PROTOCOL 5, 10). Pure."""
+"""Query and error helpers that the document and awareness routes share (YJS-PROTOCOL 5, 10)."""
 
 import json
 from collections.abc import Mapping
@@ -9,7 +9,7 @@ from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.responses import Response
 
 METHODS = ("GET", "HEAD", "POST", "PUT", "DELETE")
-"""Of documents, and of their presences."""
+"""HTTP methods that documents and awareness streams support."""
 _CODES: Mapping[int, str] = {
     401: "UNAUTHORIZED",
     403: "FORBIDDEN",
@@ -21,18 +21,19 @@ _MADE_ANEW = {name for name, _ in COMMON} | {b"content-type", b"cache-control"}
 
 
 def live_query(query: Mapping[str, str], mode: str) -> bytes:
-    """As of any stream; ``live=true`` asks for the ``mode`` that is usual."""
+    """Convert a query to that of a base-protocol read, replacing ``live=true`` with ``live=<mode>``."""
     return urlencode({**query, "live": mode} if query.get("live") == "true" else query).encode()
 
 
 def not_allowed() -> Response:
-    """For other methods."""
+    """Return the 405 response for an unsupported method."""
     methods = ", ".join(METHODS)
-    return responses.problem(405, "INVALID_REQUEST", f"a document takes {methods}", ((b"allow", methods.encode()),))
+    message = f"method not allowed; use {methods}"
+    return responses.problem(405, "INVALID_REQUEST", message, ((b"allow", methods.encode()),))
 
 
 def of_protocol(response: Response) -> Response:
-    """The same with the codes of this protocol, if it is an error."""
+    """Translate the code of an error response to the Yjs protocol. Other responses are returned unchanged."""
     if response.status < 400:
         return response
     error = json.loads(response.body)["error"]

@@ -1,7 +1,8 @@
-"""Presence: who is at a document now, and where their cursors are. In memory, and for half a minute.
+"""In-memory buffers for awareness updates, which carry the presence and cursors of a document's users.
 
-It is no part of any log: what is lost is said again within fifteen seconds, for that is how clients keep each other
-from forgetting them. A room is read as a stream is (``Readable``), so that all ways to read one are the same.
+Each awareness stream has one room, which retains updates for 30 seconds. Updates are not written to any log. Losing one
+is harmless, because clients resend their state every 15 seconds as a heartbeat. Rooms implement the same read interface
+as streams (``Readable``), so both share the code for all read modes.
 """
 
 import asyncio
@@ -18,54 +19,58 @@ from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.view import Record
 
 KEPT_MS = 30_000
-"""After which clients forget who has said nothing."""
+"""Retention time of an update. Clients also drop a peer that has been silent for this long."""
 KEPT_BYTES = 256 * KIB
-"""Of one room, at most; its newest word is always kept."""
+"""Size limit of one room. The latest update is retained even if it exceeds this limit."""
 MOST_BYTES = 64 * MIB
-"""Of all rooms."""
+"""Size limit of all rooms together."""
 GAP_S, CROWD = 0.02, 1000
-"""Listeners are told at most so often (seconds). More than a hundred wait longer, and a ``CROWD`` for a second."""
+"""Throttling of notifications.
+
+The interval between notifications is at least 20 ms. It grows with the square of the number of listeners, and reaches
+one second at 1,000 listeners.
+"""
 
 
 class _Room:
-    """What was said, the oldest first, and who listens."""
+    """The retained updates and the listeners of one awareness stream."""
 
     def __init__(self, begins: int) -> None:
         self.said: deque[tuple[int, Record]] = deque()
-        """When (steady), and what."""
+        """Pairs of arrival time (monotonic milliseconds) and update, oldest first."""
         self.first = self.end = begins
-        """Where what is kept begins and ends, in bytes."""
+        """Start and end of the retained updates, as byte positions."""
         self.listeners: dict[object, Callable[[], None]] = {}
         self.told_s = 0.0
         self.due: asyncio.TimerHandle | None = None
         self.page: Page | None = None
-        """What those are told who heard everything before."""
+        """The most recently built page, which listeners at the same offset share."""
 
 
 class Rooms:
-    """Of one process. What is said in others has to be brought here (``hear``)."""
+    """All rooms of this process. Updates from other processes must be passed to :meth:`deliver`."""
 
     def __init__(self, clock: Clock, publish: Callable[[str, bytes], None]) -> None:
         """Create the rooms. ``publish`` broadcasts a local update to the other processes."""
         self._clock = clock
         self._publish = publish
         self._generation = clock.wall_ms()
-        """Of offsets: those of another process, or of an earlier one, mean nothing here."""
+        """Generation of this process's offsets. Offsets from other processes or earlier runs do not apply here."""
         self._rooms: dict[str, _Room] = {}
         self._attending = Counter[str]()
-        """How many listen in each; some of them share a place among the listeners."""
+        """Number of live reads per room. Several of them may share one entry in the room's listeners."""
         self._kept = 0
-        """Bytes in all of them."""
+        """Bytes currently retained in all rooms."""
         self._said = 0
-        """Bytes ever. A room begins here, and so behind whatever was in one of its name before."""
+        """Total bytes received. A new room starts here, after all offsets of any earlier room with its name."""
 
     def say(self, name: str, words: bytes) -> Offset:
-        """Tell everybody who is in a room, here and elsewhere."""
+        """Deliver an update locally and broadcast it to the other processes. Return the room's new tail offset."""
         self._publish(name, words)
         return self.hear(name, words)
 
     def hear(self, name: str, words: bytes) -> Offset:
-        """Tell those who are in it here."""
+        """Add an update to a local room and schedule the notification of its listeners. Return the new tail offset."""
         room, now_ms = self._room(name), self._clock.steady_ms()
         room.end += len(words)
         room.said.append((now_ms, Record(room.end, words)))
@@ -82,13 +87,13 @@ class Rooms:
         return Offset(self._generation, room.end)
 
     async def run(self) -> None:
-        """Tidy up now and then, for ever."""
+        """Evict expired updates periodically until cancelled."""
         while True:
             await asyncio.sleep(KEPT_MS / 1000)
             self.tidy()
 
     def tidy(self) -> None:
-        """Forget what is old; to be called now and then. If it is too much all the same, forget all."""
+        """Evict expired updates. If the total size still exceeds its limit, evict all updates."""
         now_ms = self._clock.steady_ms()
         for all_of_it in (False, True):
             for name, room in list(self._rooms.items()):
@@ -98,7 +103,10 @@ class Rooms:
                 break
 
     async def read(self, path: str, at: Offset | From, max_bytes: int | None = None, *, fresh: bool = True) -> Page:
-        """See ``api.Streams``. Whoever comes from elsewhere, or heard what is forgotten, is told all that is kept."""
+        """Read a room as if it were a stream.
+
+        If the offset was issued by another process or has been evicted, the page contains all retained updates.
+        """
         room = self._room(path)
         self._forget(room, self._clock.steady_ms())
         start = at.position if isinstance(at, Offset) and at.generation == self._generation else 0
@@ -110,7 +118,7 @@ class Rooms:
 
     @contextmanager
     def attended(self, path: str) -> Iterator[None]:
-        """Somebody listens there meanwhile."""
+        """Count a live read of a room for the duration of the context."""
         self._attending[path] += 1
         try:
             yield
@@ -120,27 +128,27 @@ class Rooms:
                 del self._attending[path]
 
     def is_used(self, path: str) -> bool:
-        """Something was said there, or somebody listens."""
+        """Return whether a room has retained updates or listeners."""
         room = self._rooms.get(path)
         return room is not None and bool(room.said or room.listeners)
 
     def clear(self, path: str) -> None:
-        """Forget what was said there."""
+        """Discard all updates of a room."""
         room = self._rooms.get(path)
         if room is not None:
             self._forget(room, self._clock.steady_ms(), all_of_it=True)
             self._leave(path, room)
 
     def watch(self, path: str) -> PathWatch:
-        """See ``api.Streams``."""
+        """Return a watch that is notified of new updates in a room."""
         return PathWatch(self, path)
 
     def register(self, path: str, token: object, wake: Callable[[], None]) -> None:
-        """See ``api.watch.Registry``."""
+        """Register a listener under ``token``. ``wake`` is called when the room has new updates."""
         self._room(path).listeners[token] = wake
 
     def remove(self, path: str, token: object) -> None:
-        """See ``api.watch.Registry``."""
+        """Remove the listener that is registered under ``token``."""
         room = self._rooms.get(path)
         if room is not None:
             room.listeners.pop(token, None)
@@ -153,7 +161,7 @@ class Rooms:
         return room
 
     def _leave(self, name: str, room: _Room) -> None:
-        """An empty room where nothing is known is none."""
+        """Remove a room that has neither listeners nor updates."""
         if not room.listeners and not room.said:
             self._rooms.pop(name, None)
 

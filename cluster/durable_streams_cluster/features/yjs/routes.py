@@ -1,8 +1,8 @@
-"""Documents of Yjs over HTTP (YJS-PROTOCOL 5 to 10).
+"""The HTTP API of Yjs documents (YJS-PROTOCOL 5 to 10).
 
-A document is the stream of its updates. The leader merges its beginning now and then (``compactor``), and what
-comes of that, one update or a few, stands there in its place: so whoever reads from the start gets the snapshot and
-what came since, and ``offset=snapshot`` only names what is there.
+A document is stored as the stream of its updates. The leader periodically replaces the prefix of that stream with one
+or a few merged updates (``compactor``). A read from the start therefore returns the snapshot followed by the later
+updates. There is no separate snapshot store: ``offset=snapshot`` refers to the compacted prefix.
 """
 
 from collections.abc import Mapping, Sequence
@@ -34,17 +34,17 @@ from durable_streams_cluster.streams.offsets import Offset
 
 SNAPSHOT = "snapshot"
 BRIEFLY = b"private, max-age=5"
-"""For so long it may be remembered which snapshot is the newest."""
+"""Cache policy of the redirect to the latest snapshot."""
 PIECE_BYTES = 256 * KIB
-"""Of an answer, that are sent at a time."""
+"""Size of the chunks in which a large response is sent."""
 AT_A_TIME = 1000
-"""Presences that are forgotten with a document."""
+"""Number of awareness markers to list at a time when a document is deleted."""
 
 Query = Mapping[str, str]
 
 
 class YjsApi:
-    """See ``http_api.extensions.Api``."""
+    """The HTTP sub-API below ``/v1/yjs/``."""
 
     def __init__(
         self,
@@ -65,11 +65,11 @@ class YjsApi:
         self._clock = clock
 
     def drain(self) -> None:
-        """See ``http_api.extensions.Api``."""
+        """End the live reads of awareness streams."""
         self._presence.drain()
 
     async def serve(self, request: Request) -> Response | None:
-        """See ``http_api.extensions.Api``."""
+        """Handle a request. Return None if the response was already sent with ``request.send``."""
         try:
             response = await self._serve(request)
         except BadRequest as error:
@@ -106,7 +106,7 @@ class YjsApi:
                 return await self._delete(document)
 
     async def _create(self, request: Request, document: Document, headers: Headers, who: Principal) -> Response:
-        """A document has the presence ``default`` from the beginning (YJS-PROTOCOL 5.1)."""
+        """Create a document, which implicitly has the awareness stream ``default`` (YJS-PROTOCOL 5.1)."""
         if headers.get(b"content-type", BINARY.encode()) != BINARY.encode():
             raise BadRequest("Content-Type", f"must be {BINARY}")
         body = await self._gateway.body(headers, request.receive, who)
@@ -117,7 +117,7 @@ class YjsApi:
         return responses.of(await self._streams.create(command), request.origin + request.path)
 
     async def _delete(self, document: Document) -> Response:
-        """Presences first: were the others to stay, nobody would ever know of them."""
+        """Delete a document. Its awareness markers are deleted first, so that a failure cannot orphan them."""
         while made := await self._streams.list_streams(document.presences, "", AT_A_TIME):
             for each in made:
                 await self._streams.delete(Delete(each.path))
@@ -139,7 +139,10 @@ class YjsApi:
         return await self._gateway.read(document.log, asked, request.scope, request.receive, request.send)
 
     async def _all(self, request: Request, document: Document, asked: requests.ReadRequest) -> Response | None:
-        """What there is, in one answer: after the first one, the library of browsers says that it has everything."""
+        """Serve a catch-up read that spans several pages in one response.
+
+        The browser client reports the document as synced after the first response.
+        """
         first = await self._streams.read(document.log, asked.at)
         if not isinstance(first, Page):
             return responses.of_read(first)
@@ -151,7 +154,7 @@ class YjsApi:
             page = following
             size += page.size
         head = pages.response(replace(page, start=first.start, records=[], encoded={}), asked, self._clock.wall_ms())
-        # Another document may have this name by then, and the end of this one would be no place in it.
+        # Caches must revalidate: the document may be recreated, and this tail offset would be invalid in the new one.
         kept = [each for each in head.headers if each[0] != b"cache-control"]
         head.headers = [*kept, (b"cache-control", b"no-cache")]
         if head.status == 304:
@@ -165,15 +168,16 @@ class YjsApi:
         return None
 
     async def _send_log(self, request: Request, log: str, stream: str, at: Offset, end: Offset) -> None:
-        """Send what is between two places; read anew as the client takes it, for slow ones would hold what was read.
+        """Stream the data between two offsets, reading each page only when the client is ready for it.
 
-        How many bytes it will be nobody knows: was it merged meanwhile, what it was merged to comes from its start, and
-        updates that come twice do no harm.
+        Pages are read again here, because otherwise slow clients would keep them in memory. The length is not known in
+        advance: if the document is compacted in the meantime, the merged updates are sent from their start. The
+        resulting duplicates are harmless.
         """
         while at.position < end.position:
             page = await self._streams.read(log, at, PIECE_BYTES, fresh=False)
             if not isinstance(page, Page) or page.stream != stream or not page.records:
-                raise BrokenOff  # It was deleted meanwhile.
+                raise BrokenOff  # The document was deleted in the meantime.
             at = page.next
             for record in page.records:
                 await self._send_pieces(request, record.body)
@@ -190,7 +194,7 @@ class YjsApi:
             await request.send({"type": "http.response.body", "body": piece, "more_body": True})
 
     async def _send(self, request: Request, head: Response, bodies: Sequence[bytes]) -> Response | None:
-        """Answer with a body that may be large: no more of it is on its way than the client takes."""
+        """Respond with a body that may be large. A large body is sent in chunks, with backpressure."""
         size = sum(map(len, bodies))
         if size <= PIECE_BYTES:
             head.body = b"".join(bodies)
@@ -202,27 +206,27 @@ class YjsApi:
         return None
 
     async def _newest_snapshot(self, document: Document, query: Query) -> Response:
-        """Where to begin (YJS-PROTOCOL 5.2)."""
+        """Redirect to the latest snapshot, or to the start of the stream if there is none (YJS-PROTOCOL 5.2)."""
         found = await self._streams.read(document.log, From.START, 1)
         if not isinstance(found, Page):
             return responses.of_read(found)
         offset = From.START.value if _snapshot_of(found) is None else f"{_key(found)}_{SNAPSHOT}"
-        # Relative, so that it leads here whatever stands before this server.
+        # The location is relative, so that it stays valid through any reverse proxy.
         location = b"?" + urlencode({**query, "offset": offset}).encode()
         return Response(307, [*COMMON, (b"location", location), (b"cache-control", BRIEFLY)])
 
     async def _snapshot(self, request: Request, document: Document, key: str) -> Response | None:
-        """One that was named before (YJS-PROTOCOL 5.3): the update itself, without its length."""
+        """Return the snapshot with the given key as one update without a length prefix (YJS-PROTOCOL 5.3)."""
         try:
             offsets.parse(key)
         except ValueError:
-            raise BadRequest("offset", "names no snapshot: ask for offset=snapshot") from None
+            raise BadRequest("offset", "is not a valid snapshot offset; request offset=snapshot to get one") from None
         found = await self._streams.read(document.log, From.START, 1)
         if not isinstance(found, Page):
             return responses.of_read(found)
         update = _snapshot_of(found)
         if update is None or _key(found) != key:
-            gone = "there is a newer one, or none: ask for offset=snapshot"
+            gone = "snapshot does not exist or was superseded; request offset=snapshot to get the latest one"
             return responses.problem(404, "SNAPSHOT_NOT_FOUND", gone)
         kind = (b"content-type", BINARY.encode())
         headers = [*COMMON, kind, responses.next_offset(found.next), (b"cache-control", caching.NO_STORE)]
@@ -230,9 +234,10 @@ class YjsApi:
 
 
 def _snapshot_of(first: Page) -> bytes | None:
-    """What the beginning of a document was merged to; None: to nothing yet, or to more than one update.
+    """Return the compacted prefix of a document if it is exactly one update, and otherwise None.
 
-    A large document consists of several. Whoever is told to read it from the start gets them one by one.
+    The prefix of a large document consists of several updates. Clients are then redirected to the start of the stream,
+    where they read these updates one by one.
     """
     if not first.records or first.next.position != first.compacted:
         return None
@@ -241,5 +246,5 @@ def _snapshot_of(first: Page) -> bytes | None:
 
 
 def _key(first: Page) -> str:
-    """Its name. Clients go on one behind it, which has to be where the next update begins."""
+    """Return the key of the snapshot. Clients resume at the key plus one, so it is the snapshot's end minus one."""
     return str(Offset(first.next.generation, first.next.position - 1))

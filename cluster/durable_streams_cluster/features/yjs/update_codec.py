@@ -1,8 +1,8 @@
-"""What an update of Yjs consists of: as browsers read and write it (encoding 1 of Yjs, and ``any`` of lib0). Pure.
+"""Codec for Yjs updates as the JavaScript library encodes them (Yjs update format v1, and lib0's ``any``).
 
-The library for Python (pycrdt 0.14) is not asked here. It takes what browsers cannot read, which would end every one
-that comes by; it counts wrongly behind an emoji that was cut in half, which browsers do; and it writes large integers
-as other values than they were.
+This module does not use pycrdt (0.14), for three reasons. It accepts updates that browsers cannot decode, and such an
+update would crash every client that opens the document. It miscounts positions after a split surrogate pair, which
+browsers do produce. It also changes the values of large integers when it encodes them.
 """
 
 import json
@@ -12,50 +12,54 @@ from typing import NamedTuple, NoReturn
 from durable_streams_client._internal.lib0 import number, read_number
 
 MOST = 2**53 - 1
-"""The largest number that browsers can read."""
+"""The largest integer that JavaScript represents exactly."""
 DEEPEST = 500
-"""Of what is within each other. Some thousand are too much for a browser."""
-_TOO_DEEP = f"more than {DEEPEST} values are within each other"
+"""Maximum nesting depth. A few thousand levels overflow a browser's stack."""
+_TOO_DEEP = f"values are nested more than {DEEPEST} levels deep"
 
 GONE, DELETED, JSON, BYTES, TEXT, EMBED, FORMAT, TYPE, ANY, DOCUMENT, ABSENT = range(11)
-"""What a piece holds. Of what is ``GONE``, nothing is known but its size; what is ``ABSENT`` has not come yet."""
+"""Item kinds, numbered as in Yjs.
+
+``GC`` is a garbage-collected range of which only the length is known. ``SKIP`` is a range that the update omits.
+"""
 LISTS = (JSON, ANY)
-"""Of values, each of which counts."""
+"""Kinds whose content is a list of values. Each value advances the clock by one."""
 ORIGIN, RIGHT, KEYED = 0x80, 0x40, 0x20
 TYPES, NAMED = 7, (3, 5)
-"""How many types there are, and which have a name: elements and hooks of XML."""
+"""The number of shared types, and the types that have a name (XML elements and XML hooks)."""
 
 Place = tuple[int, int]
-"""Which client wrote something, and how much of theirs is before it."""
+"""A Yjs ID: a client ID and a clock value of that client."""
 Content = str | tuple[bytes, ...]
-"""A text, or values as they are written."""
+"""Text, or a tuple of encoded values."""
 
 
 class Piece(NamedTuple):
-    """What one client wrote at a time."""
+    """A run of content that one client inserted (a struct, in Yjs terms)."""
 
     client: int
     clock: int
-    """How much of theirs is before it, in characters of UTF-16, values and other things."""
+    """Total length of the client's earlier items. Text is measured in UTF-16 code units."""
     size: int
     kind: int
     content: Content = ()
     origin: Place | None = None
-    """What stood to its left."""
+    """ID of the left neighbour at the time of insertion."""
     right: Place | None = None
+    """ID of the right neighbour at the time of insertion."""
     keyed: bool = False
-    """It is the value of a key, and no part of a list."""
+    """Whether the item is the value of a map key rather than an element of a sequence."""
     within: bytes = b""
-    """What it is a part of, as that is written, where neither ``origin`` nor ``right`` says it."""
+    """The encoded parent and map key. Empty if the item has a left or right origin, which implies them."""
 
     @property
     def end(self) -> int:
-        """The clock behind it."""
+        """The clock value just after the item."""
         return self.clock + self.size
 
 
 class Range(NamedTuple):
-    """What is no more."""
+    """A deleted range of one client's clock."""
 
     client: int
     clock: int
@@ -63,26 +67,30 @@ class Range(NamedTuple):
 
 
 def check(update: bytes) -> None:
-    """Raise ValueError: a browser could not read it."""
+    """Check that a browser can decode and apply an update.
+
+    Raises:
+        ValueError: The update is invalid.
+    """
     depths: dict[Place, int] = {}
-    """How deep things are that are within others of this update."""
+    """Nesting depths of the items that have an ancestor in this update, by their last ID."""
     for piece in read(update):
         if not piece.size:
-            raise ValueError("something in it has no size; pycrdt writes so what was put inside of a character")
+            raise ValueError("item or deletion has length 0; pycrdt produces this for an insertion inside a character")
         if isinstance(piece, Piece):
             parent = parent_of(piece)
             for client, clock in filter(None, (piece.origin, piece.right, parent)):
                 if client == piece.client and clock >= piece.clock:
-                    raise ValueError("something in it builds on what comes later")
+                    raise ValueError("item refers to itself or to a later item of the same client")
             depth = depths.get(parent, 0) + 1 if parent else depths.get(piece.origin, 0) if piece.origin else 0
             if depth > DEEPEST:
-                raise ValueError(f"more than {DEEPEST} things are within each other")
+                raise ValueError(f"shared types are nested more than {DEEPEST} levels deep")
             if depth:
                 depths[piece.client, piece.end - 1] = depth
 
 
 def parent_of(piece: Piece) -> Place | None:
-    """What it is a part of, if that is said there, and is not at the top."""
+    """Return the ID of an item's parent, or None if the parent is implied or is a root type."""
     if piece.within[:1] != b"\0":
         return None
     client, at = read_number(piece.within, 1)
@@ -90,7 +98,11 @@ def parent_of(piece: Piece) -> Place | None:
 
 
 def read(update: bytes) -> Iterator[Piece | Range]:
-    """All of it: first what was written, then what was deleted. Raises ValueError, perhaps after some of it."""
+    """Yield the items of an update, followed by its deleted ranges.
+
+    Raises:
+        ValueError: The update is malformed. Some results may already have been yielded.
+    """
     reader = _Reader(update)
     for _ in range(reader.number()):
         count, client, clock = reader.number(), reader.number(), reader.number()
@@ -106,12 +118,12 @@ def read(update: bytes) -> Iterator[Piece | Range]:
 
 
 def size_of(text: str) -> int:
-    """How much it counts: a character that is beyond 65,535 does so twice."""
+    """Return the length of a text in UTF-16 code units. A character above U+FFFF counts as two."""
     return len(text) if text.isascii() else len(text.encode("utf-16-le")) // 2
 
 
 class _Reader:
-    """Of one update. A count that is too large ends where the update does."""
+    """Decoder for one update. An excessive element count is harmless, because decoding fails at the end of input."""
 
     def __init__(self, update: bytes) -> None:
         self._update = update
@@ -119,12 +131,12 @@ class _Reader:
 
     def number(self) -> int:
         at = self._at
-        if at < len(self._update) and (value := self._update[at]) < 0x80:  # Most are of one byte.
+        if at < len(self._update) and (value := self._update[at]) < 0x80:  # Fast path: most numbers fit in one byte.
             self._at = at + 1
             return value
         value, self._at = read_number(self._update, at)
         if value > MOST:
-            raise ValueError(f"a number before byte {self._at} is too large")
+            raise ValueError(f"number ending at byte {self._at} exceeds 2**53 - 1")
         return value
 
     def piece(self, client: int, clock: int) -> Piece:
@@ -142,7 +154,7 @@ class _Reader:
                 case 1:
                     self._string()
                 case other:
-                    raise ValueError(f"{other} says nothing of what it is a part of")
+                    raise ValueError(f"invalid parent tag {other}")
             if info & KEYED:
                 self._string()
         within = self._update[begun : self._at]
@@ -161,7 +173,7 @@ class _Reader:
         return 1, (self._value(kind),)
 
     def _value(self, kind: int) -> bytes:
-        """One, as it is written."""
+        """Validate one value of the given kind and return its encoded bytes."""
         begun = self._at
         match kind:
             case 2:
@@ -180,23 +192,23 @@ class _Reader:
             case 9:
                 self._string()
                 if self._update[self._at : self._at + 1] != b"\x76":
-                    raise ValueError("the settings of a document are no object")
+                    raise ValueError("subdocument options must be an object")
                 self._any()
             case _:
-                raise ValueError(f"no browser knows what {kind} is")
+                raise ValueError(f"unknown content kind {kind}")
         return self._update[begun : self._at]
 
     def _type(self) -> None:
         type_ = self.number()
         if type_ >= TYPES:
-            raise ValueError(f"no browser knows the type {type_}")
+            raise ValueError(f"unknown shared type {type_}")
         if type_ in NAMED:
             self._string()
 
     def _take(self, size: int) -> bytes:
         taken = self._update[self._at : self._at + size]
         if len(taken) < size:
-            raise ValueError("it ends in the middle")
+            raise ValueError("unexpected end of update")
         self._at += size
         return taken
 
@@ -236,17 +248,20 @@ class _Reader:
             case 116:
                 self._take(self.number())
             case other:
-                raise ValueError(f"no browser knows the value {other}")
+                raise ValueError(f"unknown lib0 value tag {other}")
 
     def _integer(self) -> None:
-        """Six bits and a sign, then seven bits a byte."""
+        """Validate a signed varint. Its first byte holds six bits and the sign, and each later byte seven bits."""
         first = self._take(1)[0]
         if first & 0x80 and self.number() * 64 + (first & 0x3F) > MOST:
-            raise ValueError("an integer is too large")
+            raise ValueError("integer magnitude exceeds 2**53 - 1")
 
 
 def _check_depth(value: object, depth: int = 0) -> None:
-    """The parser is no bound: that of Python 3.11 gives up at a thousand, that of 3.14 when the stack is full."""
+    """Enforce ``MAX_DEPTH`` on a decoded JSON value.
+
+    The parser's own limit is unsuitable. Python 3.11 stops at about 1,000 levels, and 3.14 only when the stack is full.
+    """
     if depth > DEEPEST:
         raise ValueError(_TOO_DEEP)
     if isinstance(value, (dict, list)):
@@ -255,11 +270,11 @@ def _check_depth(value: object, depth: int = 0) -> None:
 
 
 def _no_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is no JSON")
+    raise ValueError(f"{name} is not valid JSON")
 
 
 def write(piece: Piece) -> bytes:
-    """As it stands in an update, behind what its client wrote before."""
+    """Encode an item. Its client and clock are omitted, because its position in the update implies them."""
     if piece.kind in (GONE, ABSENT):
         return bytes([piece.kind]) + number(piece.size)
     info = piece.kind | (ORIGIN if piece.origin else 0) | (RIGHT if piece.right else 0) | (KEYED if piece.keyed else 0)

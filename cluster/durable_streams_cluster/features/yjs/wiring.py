@@ -32,7 +32,7 @@ def _serve_documents(context: NodeContext | GatewayContext) -> Contribution:
 
 def _on_node(context: NodeContext) -> Contribution:
     config, api = context.config, _serve_documents(context)
-    # Compaction has its own process: merging a document can take a second, and must not delay the checks of writes.
+    # Compaction has its own subprocess, because a merge can take a second and must not delay the validation of writes.
     merger = Merger()
     compactor = Documents(context.group, merger, config.yjs_merge_after, config.limits.max_append_bytes)
     return replace(api, tasks=[compactor.run, compactor.calm, *api.tasks], on_close=[merger.aclose, *api.on_close])

@@ -1,9 +1,13 @@
-"""Updates of a document, on their way into its log (YJS-PROTOCOL 5.5).
+"""Validation and storage of document updates (YJS-PROTOCOL 5.5).
 
-Updates may come twice, and in any order: that is what they are made for. So nothing is asked of them but that clients
-can read them, and nothing keeps one out. For the library of browsers sends an update once: what is refused is lost, and
-with it what builds on it. It begins to count anew at each connection, so its producer headers would have the first
-updates of each taken for old ones. And when one browser leaves, it says that the stream is closed.
+Yjs updates are idempotent and commutative, so the only requirement is that clients can decode them. The writer also
+accommodates three behaviours of the browser client:
+
+* It sends each update only once. A rejected update is lost, along with all updates that depend on it. The writer
+  therefore retries transient failures itself.
+* It restarts its producer sequence on every connection, so deduplication would drop the first updates of each
+  connection. The writer therefore ignores the producer headers, except to echo them.
+* It closes the stream when it disconnects. The writer therefore ignores ``Stream-Closed``.
 """
 
 import asyncio
@@ -25,26 +29,31 @@ from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
 
 CHECKED_HERE = 2 * KIB
-"""Bytes of updates that are looked at on the loop: a millisecond."""
+"""Maximum size of a body that is validated on the event loop, where it takes about a millisecond."""
 PATIENCE_S = 35.0
-"""For so long it is tried to store an update: an election takes less, and so does a leader that is stopped."""
+"""Time for which an append is retried. It outlasts an election and the shutdown of a leader."""
 PAUSE_S = 0.25
 
 
 class Writing:
-    """Of one gateway."""
+    """Writer that validates updates and appends them to the streams of their documents."""
 
     def __init__(self, streams: Streams, merger: Merger, limits: Limits, clock: Clock) -> None:
-        """``merger`` checks large updates."""
+        """Create the writer. ``merger`` validates large bodies outside the event loop."""
         self._streams = streams
         self._merger = merger
         self._limits = limits
         self._clock = clock
         self._waiting = 0
-        """Bytes of updates that are not checked or could not be stored yet."""
+        """Total size of the updates that are being validated or stored, in bytes."""
 
     async def append(self, document: Document, headers: Headers, body: bytes) -> Response:
-        """Store updates. Raises BadRequest, ClusterError."""
+        """Validate and store length-prefixed updates.
+
+        Raises:
+            BadRequest: The body is empty or invalid.
+            ClusterError: The updates could not be validated or stored.
+        """
         if not body and headers.get(b"stream-closed", b"").lower() == b"true":
             found = await self._streams.head(document.log)
             return Response(204, [*COMMON]) if isinstance(found, Described) else responses.of_read(found)
@@ -54,7 +63,7 @@ class Writing:
             except BadRequest:
                 found = await self._streams.head(document.log)
                 if not isinstance(found, Described):
-                    return responses.of_read(found)  # That comes first.
+                    return responses.of_read(found)  # A missing document takes precedence over an invalid body.
                 raise
             outcome = await self._store(Append(document.log, BINARY, body, False, None, None))
         response = responses.of(outcome)
@@ -65,7 +74,11 @@ class Writing:
         return response
 
     async def check(self, body: bytes) -> None:
-        """What a document begins with, perhaps nothing. Raises BadRequest: it is not updates that a client can read."""
+        """Validate the initial content of a document, which may be empty.
+
+        Raises:
+            BadRequest: The body does not consist of valid updates.
+        """
         if body:
             with self._holding(len(body)):
                 await self._check(body)
@@ -77,7 +90,7 @@ class Writing:
             else:
                 merge_worker.done(merge_worker.CHECK, body)
         except ValueError as error:
-            what = "must be updates of Yjs, each behind its length as lib0 writes it"
+            what = "must consist of Yjs updates, each with a lib0 length prefix"
             raise BadRequest("body", f"{what}: {error}") from None
         if not body:
             raise BadRequest("body", "is empty")
@@ -85,7 +98,7 @@ class Writing:
     @contextmanager
     def _holding(self, size: int) -> Iterator[None]:
         if self._waiting and self._waiting + size > self._limits.max_inflight_bytes:
-            raise Overloaded("too many updates wait to be stored")
+            raise Overloaded("too many Yjs updates are in flight")
         self._waiting += size
         try:
             yield

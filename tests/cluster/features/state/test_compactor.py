@@ -1,4 +1,4 @@
-"""Streams of change events stay short, and whoever reads them sees the same rows."""
+"""Tests that state compaction shrinks streams without changing the rows that readers see."""
 
 import asyncio
 import json
@@ -67,7 +67,7 @@ async def write(world: StateWorld, *events: Any) -> Offset:
 
 
 async def compact(world: StateWorld, after_s: float = 61) -> StreamMeta:
-    """As if so much time had passed."""
+    """Advance the clock by ``after_s``, run the compactor once, and return the stream's metadata."""
     await asyncio.sleep(after_s)
     await world.compactor.round()
     found = world.streams.lifetimes.here(PATH)
@@ -76,7 +76,7 @@ async def compact(world: StateWorld, after_s: float = 61) -> StreamMeta:
 
 
 async def read(world: StateWorld, at: Offset | From = From.START) -> tuple[dict[str, Any], int]:
-    """The rows, and of how many bytes they are made."""
+    """Return the materialized rows and the number of bytes read."""
     folded, size = Folded(), 0
     while True:
         page = await world.streams.read(PATH, at, 500)
@@ -91,12 +91,12 @@ async def read(world: StateWorld, at: Offset | From = From.START) -> tuple[dict[
 
 
 def keys_of(world: StateWorld) -> int:
-    """Records that the store holds."""
+    """Return the number of records in the store."""
     return sum(key[15:16] == b"R" for key, _ in world.kv.scan(Family.DATA, b"S", b"T"))
 
 
 async def fill(world: StateWorld, count: int = 200) -> list[Offset]:
-    """Five rows, changed again and again."""
+    """Append ``count`` upserts that cycle through five rows."""
     return [await write(world, change("upsert", "t", str(n % 5), {"n": n, "x": "x" * 50})) for n in range(count)]
 
 
@@ -106,7 +106,7 @@ def test_what_changed_since_is_left_out_and_all_go_on_from_where_they_are() -> N
         truth, before = await read(world)
         meta = await compact(world)
         assert meta.base is not None
-        assert meta.base.upto == offsets[-2].position, "the last one is never among them"
+        assert meta.base.upto == offsets[-2].position, "the last append is never compacted"
         assert (await read(world)) == (truth, meta.stored)
         assert meta.stored < 6 * 150 < before
         assert keys_of(world) == 6
@@ -122,9 +122,9 @@ def test_it_is_done_again_when_there_is_as_much_new(monkeypatch: pytest.MonkeyPa
         monkeypatch.setattr(prefix_rewriter, "PART_APPENDS", 2)
         await fill(world)
         first = await compact(world)
-        assert await compact(world) == first, "nothing came since"
+        assert await compact(world) == first, "there is no new data"
         await fill(world, 10)
-        assert (await compact(world)).base == first.base, "it was not worth it yet"
+        assert (await compact(world)).base == first.base, "the new data is below the threshold"
         await fill(world, 50)
         truth, _ = await read(world)
         second = await compact(world)
@@ -155,7 +155,7 @@ def test_a_deletion_is_forgotten_after_a_day() -> None:
         offsets += [await write(world, change("delete", "t", "gone")), *await fill(world)]
         await compact(world)
         await fill(world)
-        assert b'"gone"' in await content(world, PATH), "somebody may read on from before it"
+        assert b'"gone"' in await content(world, PATH), "a reader may still resume from before the deletion"
         await compact(world, KEEPS_DELETIONS_MS / 1000)
         assert b'"gone"' not in await content(world, PATH)
         begins = (await world.streams.head(PATH)).first_offset  # type: ignore[union-attr]
@@ -166,10 +166,10 @@ def test_a_deletion_is_forgotten_after_a_day() -> None:
     play(main)
 
 
-@pytest.mark.parametrize("first", ["insert", "delete"])
-def test_rows_that_come_and_go_leave_nothing_behind(first: str) -> None:
+@pytest.mark.parametrize("first_operation", ["insert", "delete"])
+def test_rows_that_come_and_go_leave_nothing_behind(first_operation: str) -> None:
     async def main(world: StateWorld) -> None:
-        await write(world, change(first, "t", "1", {}))  # type: ignore[arg-type]
+        await write(world, change(first_operation, "t", "1", {}))  # type: ignore[arg-type]
         await fill(world, 30)
         await compact(world)
         left = []
@@ -180,7 +180,7 @@ def test_rows_that_come_and_go_leave_nothing_behind(first: str) -> None:
             await fill(world, 5)
             await compact(world, KEEPS_DELETIONS_MS / 1000 + 100)
             left.append((await content(world, PATH)).count(b'"delete"'))
-        assert max(left) <= 80, "those of two days"
+        assert max(left) <= 80, "at most two days of deletions are kept"
         assert len((await read(world))[0]) == 5
 
     play(main)
@@ -203,7 +203,7 @@ def test_a_store_that_cannot_be_read_ends_the_node(monkeypatch: pytest.MonkeyPat
 
 def test_a_few_rows_are_learned_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(world: StateWorld) -> None:
-        monkeypatch.setattr(compactor, "LEARNED_BYTES", 20_000)
+        monkeypatch.setattr(compactor, "MAX_INDEX_BYTES", 20_000)
         for number in range(100):
             await write(world, change("insert", "t", str(number), {"x": "x" * 50}))
         truth, _ = await read(world)
@@ -225,9 +225,9 @@ def test_what_is_no_event_stays() -> None:
     play(main)
 
 
-@pytest.mark.parametrize("does", ["deletes", "forks", "leads no more", "is full"])
+@pytest.mark.parametrize("interference", ["delete", "fork", "leadership lost", "disk full"])
 def test_whoever_changes_the_stream_meanwhile_ends_it(
-    does: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    interference: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main(world: StateWorld) -> None:
         monkeypatch.setattr(prefix_rewriter, "PART_APPENDS", 1)
@@ -238,12 +238,12 @@ def test_whoever_changes_the_stream_meanwhile_ends_it(
         def meddling(command: Any, size: int) -> Any:
             seen.append(command)
             if len(seen) == 3:
-                match does:
-                    case "deletes":
+                match interference:
+                    case "delete":
                         propose(Delete(PATH), 1)
-                    case "forks":
+                    case "fork":
                         propose(replace(create("rooms/2", fork=Fork(PATH, None, 0)), content_type=JSON), 1)
-                    case "leads no more":
+                    case "leadership lost":
                         monkeypatch.setattr(Replica, "is_active_leader", False)
                     case _:
                         raise StorageFull("the disk is almost full")
@@ -254,13 +254,14 @@ def test_whoever_changes_the_stream_meanwhile_ends_it(
             await asyncio.sleep(61)
             await world.compactor.round()
         monkeypatch.undo()
-        assert "is not compacted now" in caplog.text
-        if does == "deletes":
+        aborted = [record for record in caplog.records if record.message == "state compaction aborted"]
+        assert [vars(record)["fields"]["path"] for record in aborted] == [PATH]
+        if interference == "delete":
             assert keys_of(world) == 0
             return
         assert (await read(world))[0] == truth
-        assert (await compact(world)).draft is None, "and what was begun is gone"
-        assert keys_of(world) == (200 if does == "forks" else 6)
+        assert (await compact(world)).draft is None, "the unfinished compaction is discarded"
+        assert keys_of(world) == (200 if interference == "fork" else 6)
 
     play(main)
 
@@ -273,7 +274,7 @@ def test_a_busy_node_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
         def busy(command: Any, size: int) -> Any:
             if refused[0]:
                 refused[0] -= 1
-                raise Overloaded("too much waits")
+                raise Overloaded("too many writes in flight")
             return propose(command, size)
 
         monkeypatch.setattr(world.driver.group, "propose", busy)
@@ -283,11 +284,11 @@ def test_a_busy_node_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 DIGITS = "1" * 5000
-"""More than Python makes a number of."""
+"""A number that exceeds Python's limit for converting a string to an integer."""
 
 
 @pytest.mark.parametrize(
-    "odd",
+    "unusual",
     [
         f'{{"type":"t","key":"odd","value":{DIGITS},"headers":{{"operation":"upsert"}}}}',
         f'{{"type":"t","key":"odd","value":[{DIGITS}],"headers":{{"operation":"upsert"}}}}',
@@ -298,10 +299,10 @@ DIGITS = "1" * 5000
         ",".join(["1"] * 100_000),
     ],
 )
-def test_whatever_is_in_a_stream_its_rows_stay(odd: str) -> None:
+def test_whatever_is_in_a_stream_its_rows_stay(unusual: str) -> None:
     async def main(world: StateWorld) -> None:
         await fill(world)
-        assert isinstance(await world.streams.append(appended(odd.encode())), Appended)
+        assert isinstance(await world.streams.append(appended(unusual.encode())), Appended)
         await fill(world)
         page = await world.streams.read(PATH, From.START)
         assert isinstance(page, Page)
@@ -328,7 +329,7 @@ def rows_of(page: Page) -> dict[bytes, bytes]:
 )
 def test_the_longest_prefix_decides_alone(policy: str) -> None:
     async def main(world: StateWorld) -> None:
-        assert (await compact(world)).base is None, "it is empty"
+        assert (await compact(world)).base is None, "the stream is empty"
         await fill(world)
         assert (await compact(world)).base is None
 
@@ -355,7 +356,7 @@ def test_a_fork_of_it_is_trimmed_and_read_like_others(monkeypatch: pytest.Monkey
         await asyncio.gather(
             world.driver.group.propose(Delete("forks/1"), 1), world.driver.group.propose(Delete(PATH), 1)
         )
-        assert isinstance(await reading, Page), "what was begun is read to its end"
+        assert isinstance(await reading, Page), "a read in flight completes despite the deletion"
 
     play(main, "rooms/ compact-state=2KiB, forks/ retain-age=60s")
 
@@ -379,24 +380,27 @@ def test_other_streams_are_left_alone() -> None:
 
 
 @pytest.mark.parametrize(
-    ("event", "why"),
+    ("event", "message"),
     [
         ({"say": "hi"}, "missing required field `headers` - at `$[1]`"),
         ({"headers": {"operation": "merge"}, "type": "t", "key": "1"}, "'merge' - at `$[1].headers.operation`"),
-        ({"headers": {"operation": "insert"}, "type": "t"}, "a change has a type and a key - at `$[1]`"),
-        ({"headers": {}}, "neither an operation nor a control - at `$[1].headers`"),
-        ({"headers": {"operation": "insert"}, "type": "t", "key": "1"}, "a row is an object - at `$[1].value`"),
+        ({"headers": {"operation": "insert"}, "type": "t"}, "`type` and `key` are required - at `$[1]`"),
+        ({"headers": {}}, "missing `operation` or `control` - at `$[1].headers`"),
+        (
+            {"headers": {"operation": "insert"}, "type": "t", "key": "1"},
+            "row value must be an object - at `$[1].value`",
+        ),
         ({"headers": {"operation": "upsert"}, "type": "t", "key": "\ud83d", "value": 5}, "JSON is malformed"),
         ({"headers": {"operation": None, "control": "reset"}}, "at `$[1].headers.operation`"),
     ],
 )
-def test_a_stream_may_take_events_only(event: Any, why: str) -> None:
+def test_a_stream_may_take_events_only(event: Any, message: str) -> None:
     async def main(world: StateWorld) -> None:
         good = change("insert", "t", "1", {}, headers={"txid": "x", "more": 1})
         before = await write(world, good, {"headers": {"control": "reset"}})
         with pytest.raises(BadRequest) as refused:
             await write(world, good, event)
-        assert why in str(refused.value)
+        assert message in str(refused.value)
         assert (await world.streams.head(PATH)).next_offset == before  # type: ignore[union-attr]
         await world.streams.create(create("rooms/text"))
         assert isinstance(await world.streams.append(append("rooms/text", b"anything")), Appended)

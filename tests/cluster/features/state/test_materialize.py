@@ -1,4 +1,4 @@
-"""What events come to, and what is said again of it: the same rows, whatever was in them."""
+"""Tests of event validation and materialization."""
 
 import json
 from typing import Any
@@ -59,7 +59,7 @@ def test_the_digits_of_a_number_and_half_a_character_are_kept() -> None:
 
 
 def test_half_a_character_is_taken_where_each_message_can_be_looked_at() -> None:
-    """Of half a million small ones that took a second, in which the node did nothing else."""
+    """Regression: lenient validation of half a million small messages blocked the node for a second."""
     event = rb'{"type":"t","key":"1","value":{"s":"\ud83d"},"headers":{"operation":"insert"}}'
     check(event)
     with pytest.raises(ValueError, match="hex escape"):

@@ -1,4 +1,4 @@
-"""What is left out is void: whoever reads from the start, or on from any place, comes to the same rows."""
+"""Tests that dropping superseded events yields the same rows, from whichever offset a reader resumes."""
 
 import json
 from itertools import accumulate
@@ -18,7 +18,7 @@ OTHERS = st.sampled_from(
 )
 APPENDS = st.lists(st.lists(EVENTS | OTHERS, min_size=1, max_size=3), min_size=1, max_size=12)
 Appends = list[tuple[int, bytes]]
-"""Where each ends, and what it holds."""
+"""Appends as pairs of end position and body."""
 
 
 def stored(appends: list[list[Any]]) -> Appends:
@@ -27,9 +27,11 @@ def stored(appends: list[list[Any]]) -> Appends:
 
 
 def left(appends: Appends, learned: int, upto: int, old: int = 0) -> tuple[Appends, bool, bool]:
-    """What is left of the first ``upto``, ``learned`` and those behind being new.
+    """Compact the first ``upto`` appends, indexing those from ``first_indexed`` on.
 
-    And whether a deletion was left out, and whether there was room to do so.
+    Returns:
+        All appends after compaction, whether an expired deletion was dropped, and whether the surviving records can
+        safely be placed after ``expired_upto``.
     """
     void = Void()
     for _, body in appends[learned:upto]:
@@ -67,7 +69,7 @@ def test_all_come_to_the_same_rows(events: list[list[Any]], first: int, second: 
     truth = rows(seen(before))
     first, oldest = min(first, len(before)), min(oldest, len(before), first)
     once, _, _ = left(before, 0, first)
-    # And again: what was left is read, and not learned, and deletions up to some place are left out.
+    # Compact again. The first result is filtered but not indexed, and deletions up to some position are dropped.
     learned = len(once) - (len(before) - first)
     old = before[oldest - 1][0] if oldest else 0
     upto = min(max(second, learned), len(once))
@@ -76,13 +78,13 @@ def test_all_come_to_the_same_rows(events: list[list[Any]], first: int, second: 
         if head and not fits:
             continue
         assert rows(seen(after)) == truth
-        assert seen(after).foreign == seen(before).foreign, "what is no event stays"
+        assert seen(after).foreign == seen(before).foreign, "non-event messages are kept"
         for place, (end, _) in enumerate(before, 1):
             if end >= head:
                 rest = [each for each in after if each[0] > end]
                 all_read = seen(before[:place], rest)
-                assert rows(all_read) == truth, f"who stood at {end}"
-                assert all_read.foreign == seen(before).foreign, "and once"
+                assert rows(all_read) == truth, f"reader that resumes at {end}"
+                assert all_read.foreign == seen(before).foreign, "non-event messages are read exactly once"
 
 
 def test_what_was_changed_since_is_void() -> None:
@@ -98,7 +100,7 @@ def test_a_deletion_goes_once_it_is_old() -> None:
     assert not left(before, 0, 3, old=before[0][0])[1]
     assert left(before, 0, 3, old=before[1][0]) == (before[2:], True, True)
     before = stored([[{"say": "hi"}], [change("delete", "t", "1")]])
-    assert not left(before, 0, 2, old=before[1][0])[2], "nobody reads it twice"
+    assert not left(before, 0, 2, old=before[1][0])[2], "a non-event message must not be read twice"
 
 
 def test_fields_that_nobody_names_again_stay() -> None:

@@ -1,1 +1,1 @@
-"""Tests of subscriptions, as values."""
+"""Tests of the subscriptions feature."""

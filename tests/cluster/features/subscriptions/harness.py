@@ -1,4 +1,4 @@
-"""A node with subscriptions, whose time is simulated, and a webhook."""
+"""Test harness: a node with the subscriptions feature, a simulated clock and a fake webhook."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ JSON = "application/json"
 
 
 class _Hook:
-    """See ``subscribing.Hooks``."""
+    """Webhook sender that allows only ``WEBHOOK_URL`` and passes requests to the harness."""
 
     def __init__(self, office: "Office") -> None:
         self.ask = office.ask_hook
@@ -39,11 +39,11 @@ class _Hook:
 def routed(
     operation: Operation, name: str = "sub", body: object = None, token: str = "", *, key: str = "", **principal: Any
 ) -> RoutedRequest:
-    """Build a request. ``principal`` may have the scopes ``may``, which default to all, and an ``owner``."""
+    """Build a request. ``principal`` may contain ``scopes``, which default to all, and an ``owner``."""
     return RoutedRequest(
         route=Route(operation, name),
         body=json.dumps(body).encode() if body is not None else b"",
-        principal=OnBehalfOf(principal.get("may", ANYONE.grants.texts), principal.get("owner")),
+        principal=OnBehalfOf(principal.get("scopes", ANYONE.grants.texts), principal.get("owner")),
         worker_token=token,
         base_url=URL,
         idempotency_key=key,
@@ -51,12 +51,12 @@ def routed(
 
 
 class Office:
-    """A node with its subscriptions, and a webhook that answers as it is told."""
+    """A node with the subscriptions feature, and a fake webhook whose response the test controls."""
 
     def __init__(self, world: World, seed: int = 1) -> None:
         self.world = world
         self.hooks: list[tuple[str, dict[str, str], dict[str, Any]]] = []
-        """What the webhook was told."""
+        """URL, headers and decoded body of each request that the webhook received."""
         self.answer: Callable[[dict[str, Any]], Awaitable[Answered]] = done
         self._asked = count(100 * seed)
         given = _Hook(self), world.limits, world.clock, Random(seed), world.metrics
@@ -98,7 +98,7 @@ class Office:
         return await self.ask(operation, body=given, token=token)
 
     async def write(self, path: str, *messages: int) -> None:
-        """Append, to a stream that may be new."""
+        """Create the stream if necessary, and append each message separately."""
         await self.world.streams.create(Create(path, JSON, None, None, False, b"", None))
         for each in messages:
             await self.world.streams.append(Append(path, JSON, b"%d" % each, False, None, None))
@@ -109,7 +109,7 @@ class Office:
         return list(json.loads(page.content))
 
     async def key(self) -> Key:
-        """That signs tokens."""
+        """Return the key that currently signs worker tokens."""
         return await Keyring(self.world.streams, self.world.clock.wall_ms, Random(9).randbytes).current()
 
     async def tail(self, path: str) -> str:

@@ -1,4 +1,4 @@
-"""However long a subscription is worked on, its log stays short, and says the same to whoever reads it."""
+"""Tests that compaction bounds a subscription's log without changing the state that readers derive from it."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from tests.cluster.features.subscriptions.harness import Office, play, pull
 
 
 def state(known: Known) -> object:
-    return known.made, known.lease, known.links, list(known.pending), known.offset
+    return known.definition, known.lease, known.links, list(known.pending), known.offset
 
 
 def log_of(office: Office) -> StreamMeta:
@@ -21,10 +21,10 @@ def log_of(office: Office) -> StreamMeta:
     return found[1]
 
 
-@pytest.mark.parametrize("part", [3, 1000])
-def test_a_log_that_is_written_to_all_the_time(part: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compactor, "WORTH", 4000)
-    monkeypatch.setattr("durable_streams_cluster.features.subscriptions.model.PART", part)
+@pytest.mark.parametrize("links_per_record", [3, 1000])
+def test_a_log_that_is_written_to_all_the_time(links_per_record: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compactor, "COMPACTION_THRESHOLD_BYTES", 4000)
+    monkeypatch.setattr("durable_streams_cluster.features.subscriptions.model.MAX_LINKS_PER_RECORD", links_per_record)
 
     async def main(office: Office) -> None:
         await office.write("wake")

@@ -1,4 +1,4 @@
-"""Who is woken, of what, and for how long he may work on it."""
+"""Tests of wake delivery, retries, lease expiry and fencing."""
 
 import asyncio
 from typing import Any
@@ -45,7 +45,7 @@ def test_a_webhook_is_told_of_what_is_new_and_only_of_that() -> None:
 
 
 def test_a_webhook_that_waited_for_its_turn_is_not_told_of_what_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dispatcher, "AT_A_HOST", 1)
+    monkeypatch.setattr(dispatcher, "MAX_IN_FLIGHT_PER_HOST", 1)
 
     async def main(office: Office) -> None:
         async def slow(_: dict[str, Any]) -> Answered:
@@ -98,13 +98,13 @@ def test_a_worker_that_answers_later() -> None:
                 200,
                 {"ok": True, "next_wake": False},
             )
-        assert len(office.hooks) == 1, "he was heard of in time"
+        assert len(office.hooks) == 1, "the lease was renewed in time"
         assert await office.report(office.hooks[0][2]) == (200, {"ok": True, "next_wake": False})
         status, told = await office.report(office.hooks[0][2])
         assert (status, told["error"]["code"]) == (409, "FENCED")
         await office.write("a/1", 2)
         await asyncio.sleep(15)
-        assert len(office.hooks) == 3, "he was silent for too long"
+        assert len(office.hooks) == 3, "the lease expired, so the wake was redelivered"
         assert (await office.report(office.hooks[1][2]))[0] == 409
         assert (await office.report(office.hooks[2][2]))[0] == 200
 
@@ -115,7 +115,7 @@ def test_a_webhook_that_fails_is_told_again_less_and_less_often() -> None:
     async def main(office: Office) -> None:
         async def fails(_: dict[str, Any]) -> Answered:
             if len(office.hooks) < 4:
-                raise Unreached("nobody is there")
+                raise Unreached("connection refused")
             return Answered(503, b"")
 
         office.answer = fails
@@ -124,7 +124,7 @@ def test_a_webhook_that_fails_is_told_again_less_and_less_often() -> None:
         await asyncio.sleep(20)
         assert 5 <= len(office.hooks) <= 6
         generations = [each[2]["generation"] for each in office.hooks]
-        assert generations[:5] == [1, 1, 1, 1, 2], "who was told, and did not say so, may be at work"
+        assert generations[:5] == [1, 1, 1, 1, 2], "only a delivery that may have arrived is fenced"
         assert len({each[2]["wake_id"] for each in office.hooks}) == len(set(generations))
         assert (await office.ask("read"))[1]["status"] == "failed"
         office.answer = done
@@ -156,7 +156,7 @@ def test_who_is_only_late_is_fenced() -> None:
 
 
 def test_a_worker_may_be_done_before_his_answer_is_here() -> None:
-    """The next wake does not wait for that answer, and the answer takes nothing back."""
+    """The next wake does not wait for the webhook's response, and the response does not move the cursor back."""
 
     async def main(office: Office) -> None:
         async def calls_back(told: dict[str, Any]) -> Answered:
@@ -198,7 +198,7 @@ def test_workers_claim_what_a_stream_tells_of() -> None:
         )
         claimed = await office.claim()
         assert claimed["generation"] == 1
-        assert [each["path"] for each in claimed["streams"]] == ["a/1"], "and not the wake stream"
+        assert [each["path"] for each in claimed["streams"]] == ["a/1"], "the wake stream is excluded"
         status, busy = await office.ask("claim", body={"worker": "Grace"})
         assert (status, busy["error"]["code"], busy["error"]["current_holder"]) == (409, "ALREADY_CLAIMED", "Ada")
         assert await office.report(claimed) == (200, {"ok": True, "next_wake": False})
@@ -206,7 +206,7 @@ def test_workers_claim_what_a_stream_tells_of() -> None:
         assert (status, nothing["error"]["code"]) == (409, "NO_PENDING_WORK")
         await office.write("a/1", 2)
         again = await office.claim("Grace")
-        assert again["generation"] == 2, "it was acknowledged, so there is something to do"
+        assert again["generation"] == 2, "a claim sees every append that has completed"
         assert (await office.report(again, operation="release"))[0] == 204
         await asyncio.sleep(0.5)
         assert [each["generation"] for each in await office.events()][-1] == 3
@@ -278,12 +278,12 @@ def test_another_node_goes_on_where_this_one_stopped() -> None:
         tries, waits_for = len(office.hooks), office.subscribed.by_name["sub"].lease
         other = Office(office.world, seed=2)
         await asyncio.sleep(1)
-        assert other.subscribed.by_name["sub"].lease == waits_for, "the schedule is kept"
+        assert other.subscribed.by_name["sub"].lease == waits_for, "the retry schedule is preserved"
         assert other.hooks == []
         await asyncio.sleep(10)
         (_, _, told) = other.hooks[0]
         last = office.hooks[-1][2]
-        assert told["generation"] == last["generation"] + 2, "after the last failure, and with another leader"
+        assert told["generation"] == last["generation"] + 2, "one for the last failure and one for the leader change"
         assert (await other.report(last))[1]["error"]["code"] == "FENCED"
         assert tries == 4
         assert (await other.claim("Grace", "pulled"))["generation"] > claimed["generation"]
@@ -300,17 +300,17 @@ def test_an_answer_that_was_lost_is_found(monkeypatch: pytest.MonkeyPatch) -> No
         await asyncio.sleep(0.5)
         append, lost = office.world.streams.append, list[ClusterError]()
 
-        class Lost:
+        class AmbiguousAppend:
             def __init__(self, command: Append) -> None:
-                self._told = append(command)
+                self._future = append(command)
 
             def __await__(self) -> Any:
-                yield from self._told.__await__()
-                lost.append(OutcomeUnknown("nobody knows"))
+                yield from self._future.__await__()
+                lost.append(OutcomeUnknown("injected failure"))
                 raise lost[-1]
 
         monkeypatch.setattr(
-            office.world.streams, "append", lambda command: Lost(command) if not lost else append(command)
+            office.world.streams, "append", lambda command: AmbiguousAppend(command) if not lost else append(command)
         )
         claimed = await office.claim()
         assert len(lost) == 1
@@ -319,19 +319,19 @@ def test_an_answer_that_was_lost_is_found(monkeypatch: pytest.MonkeyPatch) -> No
     play(main)
 
 
-@pytest.mark.parametrize("strange", [b'{"x":' + b"[" * 2000 + b"]" * 2000 + b"}", b"[", b"\xff"])
-def test_a_webhook_may_answer_anything(strange: bytes) -> None:
-    """What could not be read ended the task that was to write down what came of it: nobody was told any more."""
+@pytest.mark.parametrize("response_body", [b'{"x":' + b"[" * 2000 + b"]" * 2000 + b"}", b"[", b"\xff"])
+def test_a_webhook_may_answer_anything(response_body: bytes) -> None:
+    """Regression: an undecodable response crashed the task that records the outcome, and delivery stopped."""
 
     async def main(office: Office) -> None:
         async def answers(_: dict[str, Any]) -> Answered:
-            return Answered(200, strange)
+            return Answered(200, response_body)
 
         office.answer = answers
         await office.ask("create", body=webhook())
         await office.write("a/1", 1)
         await asyncio.sleep(100)
-        assert len(office.hooks) > 1, "nobody said that it is done"
+        assert len(office.hooks) > 1, "the work was not acknowledged, so it is redelivered"
 
     play(main)
 
@@ -339,7 +339,7 @@ def test_a_webhook_may_answer_anything(strange: bytes) -> None:
 def test_what_nobody_expects_of_a_webhook_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(office: Office) -> None:
         async def breaks(_: dict[str, Any]) -> Answered:
-            raise RuntimeError("a mistake")
+            raise RuntimeError("injected bug")
 
         office.answer = breaks
         await office.ask("create", body=webhook())
@@ -359,20 +359,20 @@ def test_a_wake_stream_that_takes_no_events_is_a_failure(monkeypatch: pytest.Mon
         def picky(command: Append) -> Any:
             if command.path == "wake":
                 refused.append(command.path)
-                raise BadRequest("message", "is no event")
+                raise BadRequest("message", "is not a change event")
             return append(command)
 
         monkeypatch.setattr(office.world.streams, "append", picky)
         await office.write("a/1", 1)
         await asyncio.sleep(100)
-        assert 3 < len(refused) < 12, "less and less often"
+        assert 3 < len(refused) < 12, "retries back off"
         assert (await office.ask("read"))[1]["status"] == "failed"
 
     play(main)
 
 
 def test_a_webhook_is_heard_though_many_others_change_its_subscription() -> None:
-    """It was taken for a deleted one, and nobody was woken any more."""
+    """Regression: a write conflict was mistaken for a deleted subscription, and delivery stopped."""
 
     async def main(office: Office) -> None:
         async def slow(_: dict[str, Any]) -> Answered:
@@ -392,17 +392,17 @@ def test_a_webhook_is_heard_though_many_others_change_its_subscription() -> None
     play(main)
 
 
-@pytest.mark.parametrize("wanted", [pull(lease_ttl_ms=600_000), webhook()])
-def test_a_write_that_is_refused_is_tried_again(wanted: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("spec", [pull(lease_ttl_ms=600_000), webhook()])
+def test_a_write_that_is_refused_is_tried_again(spec: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(office: Office) -> None:
         await office.write("wake")
-        await office.ask("create", body=wanted)
+        await office.ask("create", body=spec)
         append, refused = office.world.streams.append, list[str]()
 
         def busy(command: Append) -> Any:
             if command.path != "a/1" and len(refused) < 4:
                 refused.append(command.path)
-                raise Overloaded("too much is under way")
+                raise Overloaded("too many writes in flight")
             return append(command)
 
         monkeypatch.setattr(office.world.streams, "append", busy)
@@ -425,6 +425,6 @@ def test_wakes_are_no_work_for_others() -> None:
             assert [each["path"] for each in claimed["streams"]] == ["a/1"]
         await office.ask("delete", "two")
         await office.write("wakes/two", 1)
-        assert "wakes/two" in office.subscribed.by_name["one"].pending, "it is a stream like any other"
+        assert "wakes/two" in office.subscribed.by_name["one"].pending, "a former wake stream matches patterns again"
 
     play(main)

@@ -1,4 +1,4 @@
-"""All nodes sign with the same key; who checks it has time to learn of the next one."""
+"""Tests that all nodes sign with the same key, and that a key is published before it is used."""
 
 import asyncio
 from random import Random
@@ -17,7 +17,7 @@ BEGIN_MS = 1_750_000_000_000
 
 
 class Times:
-    """A node, and two who have its keys."""
+    """Two keyrings that share one node's key stream and a manual clock."""
 
     def __init__(self, world: World) -> None:
         self.now_ms = BEGIN_MS
@@ -64,7 +64,7 @@ def test_after_a_long_time_without_work_the_old_one_still_signs_until_the_new_on
         first = (await times.one.current()).id
         times.now_ms += 5 * ROTATION_MS
         assert (await times.one.current()).id == first
-        assert first in await times.names(), "who signs is told of"
+        assert first in await times.names(), "the signing key is always published"
         times.now_ms += DAY_MS
         assert (await times.one.current()).id == (await times.names())[-1] != first
 

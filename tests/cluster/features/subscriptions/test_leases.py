@@ -1,4 +1,4 @@
-"""One wake at a time, one holder of each, and never one of a generation that was."""
+"""Tests of lease transitions: one wake at a time, one holder per wake, and no reuse of generations."""
 
 import pytest
 from hypothesis import given
@@ -22,7 +22,7 @@ def test_a_life_of_a_wake() -> None:
     lease = leases.woken(Lease(), "w1", 10)
     assert lease == Lease(1, Wake("w1", 10))
     lease = leases.claimed(lease, "Ada", "w2", 20, TTL, pending=True, by="")
-    assert lease == Lease(1, Wake("w1", 20 + TTL, "Ada")), "the one that there is"
+    assert lease == Lease(1, Wake("w1", 20 + TTL, "Ada")), "the claim takes the existing wake"
     busy = refused(lambda: leases.claimed(lease, "Grace", "w2", 30, TTL, pending=True, by=""))
     assert (busy.code, busy.holder, busy.generation) == ("ALREADY_CLAIMED", "Ada", 1)
     assert leases.check(lease, 1, "w1").holder == "Ada"
@@ -31,7 +31,7 @@ def test_a_life_of_a_wake() -> None:
     lease = leases.over(lease)
     assert refused(lambda: leases.check(lease, 1, "w1")).code == "FENCED"
     lease = leases.claimed(lease, "Grace", "w2", 600, TTL, pending=True, by="")
-    assert lease == Lease(2, Wake("w2", 600 + TTL, "Grace")), "without having been told"
+    assert lease == Lease(2, Wake("w2", 600 + TTL, "Grace")), "a claim starts a wake if there is none"
 
 
 def test_who_was_silent_for_too_long_has_lost_it() -> None:
@@ -40,7 +40,7 @@ def test_who_was_silent_for_too_long_has_lost_it() -> None:
         refused(lambda: leases.claimed(lease, "Grace", "w2", TTL - 1, TTL, pending=True, by="")).code
         == "ALREADY_CLAIMED"
     )
-    assert leases.check(lease, 1, "w1"), "he may still say that he is there, as long as nobody else came"
+    assert leases.check(lease, 1, "w1"), "the holder can still renew until another worker claims"
     lease = leases.claimed(lease, "Grace", "w2", TTL, TTL, pending=True, by="")
     assert lease == Lease(2, Wake("w2", 2 * TTL, "Grace"))
     assert refused(lambda: leases.check(lease, 1, "w1")).code == "FENCED"
@@ -50,7 +50,7 @@ def test_who_was_silent_for_too_long_has_lost_it() -> None:
 def test_a_claim_that_comes_again_is_the_same_claim() -> None:
     lease = leases.claimed(Lease(), "Ada", "w1", 0, TTL, pending=True, by="one")
     again = leases.claimed(lease, "Ada", "w2", 5, TTL, pending=True, by="one")
-    assert again == Lease(1, Wake("w1", 5 + TTL, "Ada", by="one")), "he hears of it only now, and has all the time"
+    assert again == Lease(1, Wake("w1", 5 + TTL, "Ada", by="one")), "a retried claim gets a full TTL"
     assert refused(lambda: leases.claimed(lease, "Ada", "w2", 5, TTL, pending=True, by="two")).code == "ALREADY_CLAIMED"
 
 
@@ -59,10 +59,10 @@ def test_nothing_to_do() -> None:
 
 
 @given(st.floats(0, 1))
-def test_a_webhook_that_fails_is_tried_less_and_less_often(luck: float) -> None:
+def test_a_webhook_that_fails_is_tried_less_and_less_often(random_fraction: float) -> None:
     lease, waits, now = leases.woken(Lease(), "w1", 0), [], 0
     for _ in range(9):
-        lease = leases.failed(lease, now, luck)
+        lease = leases.failed(lease, now, random_fraction)
         assert lease.wake is not None
         assert lease.failing
         waits.append(lease.wake.due_ms - now)

@@ -1,4 +1,4 @@
-"""Many who want places of several kinds: nobody holds up others than his like, and nobody waits in vain."""
+"""Tests that the concurrency limiter isolates quotas, is fair, and does not leak slots."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -13,7 +13,7 @@ BUSY, FREE = Share("host", "busy", 2), Share("host", "free", 2)
 
 
 class Hall:
-    """Whoever came in, by name, until he is let go."""
+    """Named tasks that acquire slots and hold them until the test releases them."""
 
     def __init__(self, most: int) -> None:
         self.places = Places(most)
@@ -75,18 +75,18 @@ def test_in_all_there_are_so_many_and_each_kind_has_its_turn() -> None:
     play(main)
 
 
-@pytest.mark.parametrize("as_it_comes", [False, True])
-def test_who_is_called_off_takes_no_place(*, as_it_comes: bool) -> None:
+@pytest.mark.parametrize("is_granted_first", [False, True])
+def test_who_is_called_off_takes_no_place(*, is_granted_first: bool) -> None:
     async def main() -> None:
         hall = Hall(1)
         hall.places._give((A,))
-        for name in ("off", "next"):
+        for name in ("cancelled", "next"):
             await hall.come(name, A)
-        if as_it_comes:
+        if is_granted_first:
             hall.places._give_back((A,))
-            hall.tasks["off"].cancel()
+            hall.tasks["cancelled"].cancel()
         else:
-            hall.tasks["off"].cancel()
+            hall.tasks["cancelled"].cancel()
             hall.places._give_back((A,))
         await settle()
         assert list(hall.inside) == ["next"]

@@ -1,4 +1,4 @@
-"""What a log comes to is the same from any place that it is read from."""
+"""Tests of the records of a subscription's log, their replay and their encoding."""
 
 from collections.abc import Iterable
 
@@ -33,7 +33,7 @@ def fold(changes: Iterable[Change]) -> Subscription:
 
 def state(changes: Iterable[Change]) -> tuple[object, ...]:
     found = fold(changes)
-    return found.made, found.lease, found.links
+    return found.definition, found.lease, found.links
 
 
 @given(CHANGES, st.data())
@@ -45,7 +45,7 @@ def test_what_it_comes_to_may_stand_for_its_beginning(changes: list[Change], dat
     expected = state(changes)
     kept = list(whole(MADE, written.lease, written.links))
     assert state([*kept, *changes[upto:]]) == expected
-    assert state([*changes[:again], *kept, *changes[upto:]]) == expected, "who has read some of it before"
+    assert state([*changes[:again], *kept, *changes[upto:]]) == expected, "reader that had read part of the prefix"
 
 
 def test_many_links_are_several_messages_and_it_is_there_with_the_last() -> None:
@@ -53,13 +53,13 @@ def test_many_links_are_several_messages_and_it_is_there_with_the_last() -> None
     changes = list(whole(MADE, Lease(3), links, by="me"))
     assert len(changes) == 3
     assert all(each.by == "me" for each in changes)
-    assert fold(changes[:2]).made is None
+    assert fold(changes[:2]).definition is None
     assert state(changes) == (MADE, Lease(3), links)
     assert state([Change(links={"old": Link(1, 1)}), *changes]) == (MADE, Lease(3), links)
 
 
 def test_as_it_is_written() -> None:
-    """Logs that are there are read by later builds."""
+    """Later versions must be able to read existing logs."""
     change = Change(True, MADE, Lease(2, Wake("w", 7, "Ada", 1), True), {"a/b": Link(3, 4, True), "c": None}, "me")
     text = (
         b'{"anew":true,"made":{"wanted":{"type":"webhook","pattern":"a/*","webhook":"https://worker.test/"},"at_ms":5,'

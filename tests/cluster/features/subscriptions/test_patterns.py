@@ -1,4 +1,4 @@
-"""Patterns find whom a path concerns, all of them at once as each by itself."""
+"""Tests of the pattern trie against a reference implementation that matches one pattern at a time."""
 
 import re
 
@@ -15,14 +15,14 @@ PATHS = st.lists(st.sampled_from(["a", "b", "c", "*"]), min_size=1, max_size=5).
 
 
 def fits(pattern: str, path: str) -> bool:
-    """The same by a regular expression: each segment with the slash behind it."""
+    """Match with a regular expression in which every segment includes its trailing slash."""
     parts = {"*": "[^/]+/", "**": "(?:[^/]+/)*", "%2A": r"\*/"}
     text = "".join(parts.get(each, re.escape(each) + "/") for each in pattern.split("/"))
     return re.fullmatch(text, path + "/") is not None
 
 
 @pytest.mark.parametrize(
-    ("pattern", "path", "concerned"),
+    ("pattern", "path", "is_match"),
     [
         ("events/*", "events/a", True),
         ("events/*", "events/a/b", False),
@@ -39,10 +39,10 @@ def fits(pattern: str, path: str) -> bool:
         ("a/%2A", "a/b", False),
     ],
 )
-def test_one_pattern(pattern: str, path: str, concerned: bool) -> None:
+def test_one_pattern(pattern: str, path: str, is_match: bool) -> None:
     found = Patterns()
     found.add(pattern, "me")
-    assert (list(found.concerned(path)) == ["me"]) == concerned == fits(pattern, path)
+    assert (list(found.concerned(path)) == ["me"]) == is_match == fits(pattern, path)
 
 
 @given(st.lists(PATTERNS, max_size=8), st.lists(st.integers(0, 7), max_size=8), st.lists(PATHS, max_size=5))
@@ -58,7 +58,7 @@ def test_many_and_some_that_were_removed(added: list[str], removed: list[int], p
         assert tuple(found.concerned(path)) == expected
         assert all(path.startswith(patterns.beginning(left[int(number)])) for number in expected)
     if not left:
-        assert found._root.is_empty, "what was removed leaves nothing"
+        assert found._root.is_empty, "removal prunes all nodes"
 
 
 def test_what_is_removed_and_was_never_there() -> None:
@@ -77,15 +77,15 @@ def test_a_new_pattern_counts_for_paths_that_were_asked_for_before() -> None:
 
 
 @pytest.mark.parametrize(
-    ("pattern", "said"),
+    ("pattern", "message"),
     [
-        ("a//b", "no '//'"),
-        ("user-*/x", "'user-*': an asterisk is a whole segment, or written %2A"),
-        ("**/a/**/b/**/c/**/d/**", "more than 4 times"),
+        ("a//b", "empty segment ('//')"),
+        ("user-*/x", "invalid segment 'user-*': a wildcard must be a whole segment; use %2A for a literal '*'"),
+        ("**/a/**/b/**/c/**/d/**", "more than 4 '**' segments"),
     ],
 )
-def test_what_is_no_pattern(pattern: str, said: str) -> None:
-    with pytest.raises(ValueError, match=re.escape(said)):
+def test_what_is_no_pattern(pattern: str, message: str) -> None:
+    with pytest.raises(ValueError, match=re.escape(message)):
         patterns.check(pattern)
 
 

@@ -1,4 +1,4 @@
-"""The ``Subscriptions`` gRPC service, and the gateway's client of it, over a real channel."""
+"""Tests of the Subscriptions gRPC service and the gateway's client of it, over a real channel."""
 
 import asyncio
 import json
@@ -27,8 +27,8 @@ from tests.cluster.grpc_api.harness import error_of, served
 from tests.cluster.grpc_api.test_auth import guard, token
 
 NODE_URL = "http://10.0.0.1/v1/stream"
-ADA: dict[str, Any] = {"may": ("all:*",), "owner": "ada"}
-EVE: dict[str, Any] = {"may": ("read:*",), "owner": "eve"}
+ADA: dict[str, Any] = {"scopes": ("all:*",), "owner": "ada"}
+EVE: dict[str, Any] = {"scopes": ("read:*",), "owner": "eve"}
 
 
 @asynccontextmanager
@@ -59,7 +59,7 @@ async def test_gateway_returns_the_same_bytes_as_the_node() -> None:
     async with node(guard()) as (office, target), gateway(target) as remote:
 
         async def check(status: int, request: RoutedRequest) -> Any:
-            """Send a repeatable request both ways."""
+            """Send an idempotent request through the gateway and directly to the node, and compare the responses."""
             response = await remote.handle(request)
             assert response == await office.handler.handle(request)
             assert response[0] == status, response
@@ -78,7 +78,7 @@ async def test_gateway_returns_the_same_bytes_as_the_node() -> None:
         await check(204, routed("link", "sub", {"streams": ["c", "d"]}, **ADA))
         await check(204, replace(routed("unlink", **ADA), route=Route("unlink", "sub", "d")))
         await check(403, routed("delete", "hook", **EVE))
-        await check(403, routed("read", "hook", may=()))
+        await check(403, routed("read", "hook", scopes=()))
         shown = (await check(200, routed("read", "hook", **ADA)))["webhook"]
         assert (shown["url"], shown["signing"]["jwks_url"]) == (HOOK, f"{URL}/__ds/jwks.json")
         assert (await check(200, routed("list", "", **EVE)))["subscriptions"][0]["webhook"] == {"url": None}

@@ -1,4 +1,4 @@
-"""Which request of HTTP asks subscriptions for what, and what comes back."""
+"""Tests of the HTTP routing and response headers of the subscription API."""
 
 import json
 from functools import partial

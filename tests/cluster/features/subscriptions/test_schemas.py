@@ -1,4 +1,4 @@
-"""What is asked for comes to one form, and what breaks a rule is told which."""
+"""Tests of the decoding, normalization and validation of subscription requests."""
 
 import json
 from typing import Any
@@ -27,30 +27,30 @@ def test_one_form() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("fields", "message"),
     [
-        ({}, "body: is not what is asked for: Object missing required field `type`"),
+        ({}, "body: is not a valid request: Object missing required field `type`"),
         ({"type": "email", "pattern": "a"}, "Invalid enum value 'email' - at `$.type`"),
-        ({"type": "webhook", "pattern": "a"}, "webhook: is needed for a webhook"),
-        ({"type": "pull-wake", "pattern": "a"}, "wake_stream: is needed for pull-wake"),
-        (HOOK, "pattern: or streams is needed"),
-        ({**HOOK, "pattern": "/"}, "pattern: or streams is needed"),
-        ({**HOOK, "pattern": "user-*"}, "pattern: 'user-*': an asterisk is a whole segment"),
+        ({"type": "webhook", "pattern": "a"}, "webhook: is required for type webhook"),
+        ({"type": "pull-wake", "pattern": "a"}, "wake_stream: is required for type pull-wake"),
+        (HOOK, "pattern: is required unless streams is given"),
+        ({**HOOK, "pattern": "/"}, "pattern: is required unless streams is given"),
+        ({**HOOK, "pattern": "user-*"}, "pattern: invalid segment 'user-*': a wildcard must be a whole segment"),
         ({**HOOK, "pattern": "a/../b"}, "pattern: has a '.' or '..' segment"),
         ({**HOOK, "pattern": "__ds/*"}, "pattern: begins with __ds"),
         ({**HOOK, "streams": ["a", "a//b"]}, "streams: has an empty segment"),
         ({**HOOK, "streams": [5]}, "Expected `str`, got `int` - at `$.streams[0]`"),
-        ({**HOOK, "streams": [str(number) for number in range(1_001)]}, "streams: names more than 1000 streams"),
+        ({**HOOK, "streams": [str(number) for number in range(1_001)]}, "streams: has more than 1000 entries"),
         ({**HOOK, "pattern": "a", "lease_ttl_ms": 999}, "lease_ttl_ms: must be an integer from 1000 to 600000"),
         ({**HOOK, "pattern": "a", "lease_ttl_ms": 600_001}, "lease_ttl_ms: must be"),
         ({**HOOK, "pattern": "a", "description": "x" * 1025}, "description: is longer than 1024"),
-        ({**PULL, "streams": ["wake/pool"]}, "wake_stream: is one of streams"),
+        ({**PULL, "streams": ["wake/pool"]}, "wake_stream: must not be listed in streams"),
     ],
 )
-def test_what_breaks_a_rule(given: dict[str, Any], said: str) -> None:
+def test_what_breaks_a_rule(fields: dict[str, Any], message: str) -> None:
     with pytest.raises(SubscriptionError) as caught:
-        wanted(**given)
-    assert said in str(caught.value)
+        wanted(**fields)
+    assert message in str(caught.value)
     assert caught.value.code == "INVALID_REQUEST"
 
 

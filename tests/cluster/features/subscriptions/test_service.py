@@ -1,4 +1,4 @@
-"""What subscriptions there are, what they are to, and who may do what with them."""
+"""Tests of the lifecycle, links, acknowledgements and authorization of subscriptions."""
 
 import asyncio
 import dataclasses
@@ -33,7 +33,7 @@ def test_streams_by_name() -> None:
         assert [(each["path"], each["link_type"]) for each in claimed["streams"]] == [("a/named", "glob")]
         await office.report(claimed)
         await office.ask("link", body={"streams": ["b/new", "a/named"]})
-        assert (await office.ask("claim", body={"worker": "Ada"}))[0] == 409, "it is linked where it ends"
+        assert (await office.ask("claim", body={"worker": "Ada"}))[0] == 409, "a new link starts at the tail"
         await office.write("a/named", 3)
         assert [each["link_type"] for each in (await office.claim())["streams"]] == ["explicit"]
         status, told = await office.ask("link", body={"streams": ["wake"]})
@@ -43,7 +43,7 @@ def test_streams_by_name() -> None:
 
 
 def test_what_was_unlinked_since_it_was_given_out_harms_no_other() -> None:
-    """A report that named it was refused, with all that was done in other streams."""
+    """Regression: an ack that named an unlinked stream was rejected, including its offsets for other streams."""
 
     async def main(office: Office) -> None:
         await office.write("wake")
@@ -60,8 +60,8 @@ def test_what_was_unlinked_since_it_was_given_out_harms_no_other() -> None:
 
 
 def test_a_subscription_names_so_many_streams(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All nodes keep the names in memory, and anybody who may read one place could add to them for ever."""
-    monkeypatch.setattr(service, "MOST_NAMED", 5)
+    """Every node keeps explicit links in memory. Without a limit, any reader of a prefix could exhaust it."""
+    monkeypatch.setattr(service, "MAX_EXPLICIT_LINKS", 5)
 
     async def main(office: Office) -> None:
         await office.write("wake")
@@ -70,7 +70,7 @@ def test_a_subscription_names_so_many_streams(monkeypatch: pytest.MonkeyPatch) -
         assert (await office.ask("link", body={"streams": names[:5]}))[0] == 204
         assert (await office.ask("link", body={"streams": names[:5]}))[0] == 204
         status, told = await office.ask("link", body={"streams": names[5:]})
-        assert (status, told["error"]["message"][:35]) == (400, "a subscription names at most 5 stre")
+        assert (status, told["error"]["message"][:41]) == (400, "a subscription can link at most 5 streams")
 
     play(main)
 
@@ -160,10 +160,10 @@ def test_many_ask_for_the_same_at_once() -> None:
 
 
 def test_one_that_takes_long_to_make_does_not_replace_another_of_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both were answered 201, and the first one was gone, with the lease of its worker."""
+    """Regression: both creates returned 201, and the slow one overwrote the other and its worker's lease."""
 
     async def main(office: Office) -> None:
-        matching, looks, has_looked = office.subscribed.matching, asyncio.Event(), asyncio.Event()
+        matching, looks, has_looked = office.subscribed.matching_paths, asyncio.Event(), asyncio.Event()
 
         async def among_many(pattern: str) -> AsyncIterator[str]:
             if pattern == "many/*":
@@ -172,7 +172,7 @@ def test_one_that_takes_long_to_make_does_not_replace_another_of_its_name(monkey
             async for path in matching(pattern):
                 yield path
 
-        monkeypatch.setattr(office.subscribed, "matching", among_many)
+        monkeypatch.setattr(office.subscribed, "matching_paths", among_many)
         await office.write("wake")
         slow = asyncio.ensure_future(office.ask("create", body=pull(pattern="many/*")))
         await looks.wait()
@@ -187,7 +187,7 @@ def test_one_that_takes_long_to_make_does_not_replace_another_of_its_name(monkey
 
 
 def test_no_generation_is_given_out_twice_where_another_cluster_went_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of what is restored from a backup: a table that fences by it refused all workers until it had caught up."""
+    """Regression: after a restore, a store that fences by generation rejected the reused lower generations."""
 
     async def main(office: Office) -> None:
         await office.write("wake")
@@ -218,7 +218,7 @@ def test_a_deleted_one_takes_nothing_from_its_worker() -> None:
         await office.write("a/1", 2)
         again = await office.claim()
         assert again["generation"] == claimed["generation"]
-        assert (await office.report(claimed))[1]["error"]["code"] == "FENCED", "the same number, and another wake"
+        assert (await office.report(claimed))[1]["error"]["code"] == "FENCED", "same generation, different wake ID"
 
     play(main)
 
@@ -227,23 +227,23 @@ def test_who_may_do_what() -> None:
     async def main(office: Office) -> None:
         await office.write("wake")
         own = ("read:a/", "create:wake", "append:wake")
-        for may in (
+        for scopes in (
             (),
             ("read:a/",),
             ("read:a/b/", "append:wake"),
             ("all:b/", "append:wake"),
             ("read:a/", "append:wake"),
         ):
-            status, told = await office.ask("create", body=pull(), may=may)
+            status, told = await office.ask("create", body=pull(), scopes=scopes)
             assert (status, told["error"]["code"]) == (403, "FORBIDDEN")
-        assert (await office.ask("create", "all", pull(pattern="**"), may=own))[0] == 403
-        assert (await office.ask("create", body=pull(), may=own))[0] == 201
-        assert (await office.ask("link", body={"streams": ["b/1"]}, may=own))[0] == 403
+        assert (await office.ask("create", "all", pull(pattern="**"), scopes=own))[0] == 403
+        assert (await office.ask("create", body=pull(), scopes=own))[0] == 201
+        assert (await office.ask("link", body={"streams": ["b/1"]}, scopes=own))[0] == 403
         for operation in ("read", "delete", "claim", "unlink"):
             body = {"worker": "x", "streams": ["a"]}
-            assert (await office.ask(operation, body=body, may=("all:b/",)))[0] == 403
-        assert (await office.ask("list", may=("all:b/",)))[1] == {"subscriptions": []}
-        assert len((await office.ask("list", may=own))[1]["subscriptions"]) == 1
+            assert (await office.ask(operation, body=body, scopes=("all:b/",)))[0] == 403
+        assert (await office.ask("list", scopes=("all:b/",)))[1] == {"subscriptions": []}
+        assert len((await office.ask("list", scopes=own))[1]["subscriptions"]) == 1
 
     play(main)
 
@@ -273,9 +273,9 @@ def test_a_url_that_may_not_be_asked() -> None:
     play(main)
 
 
-@pytest.mark.parametrize("turns", range(3, 30, 3))
-def test_it_is_known_whoever_is_called_off(turns: int) -> None:
-    """What a request had begun to learn was lost with it: streams that were linked woke nobody, and a node ended."""
+@pytest.mark.parametrize("iterations", range(3, 30, 3))
+def test_it_is_known_whoever_is_called_off(iterations: int) -> None:
+    """Regression: cancelling a request aborted its index update, so links woke no worker and a node crashed."""
 
     async def main(office: Office) -> None:
         await office.write("wake")
@@ -285,7 +285,7 @@ def test_it_is_known_whoever_is_called_off(turns: int) -> None:
             await office.write(name)
         for operation in ("link", "unlink", "link"):
             asking = asyncio.ensure_future(office.ask(operation, body={"streams": names}))
-            for _ in range(turns):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
             asking.cancel()
             await asyncio.sleep(0.1)
@@ -301,7 +301,7 @@ def test_it_is_known_whoever_is_called_off(turns: int) -> None:
 
 
 def test_what_is_written_all_the_time_keeps_nobody_waiting() -> None:
-    """Whoever asked was answered when no stream moved any more: with many subscriptions to busy streams, never."""
+    """Regression: ``catch_up`` waited for an empty queue, which never came with many busy subscriptions."""
 
     async def main(office: Office) -> None:
         await office.write("wake")
@@ -343,28 +343,28 @@ def test_what_is_done_of_a_stream_says_nothing_of_the_next_one_there() -> None:
         assert len(office.hooks) == 1
         await office.world.streams.delete(Delete("a/1"))
         await asyncio.sleep(0.1)
-        assert office.subscribed.by_name["sub"].links == {}, "nobody remembers what is gone"
+        assert office.subscribed.by_name["sub"].links == {}, "the link of a deleted stream is dropped"
 
     play(main)
 
 
 def test_one_that_belongs_to_somebody() -> None:
     async def main(office: Office) -> None:
-        mine = routed("create", body=webhook(streams=["b"]), may=("read:*",), owner="ada")
+        mine = routed("create", body=webhook(streams=["b"]), scopes=("read:*",), owner="ada")
         assert (await office.handler.handle(mine))[0] == 201
         for operation, body in (("delete", None), ("link", {"streams": ["a/2"]}), ("unlink", {"streams": ["b"]})):
-            status, told = await office.ask(operation, body=body, may=("read:*",))
+            status, told = await office.ask(operation, body=body, scopes=("read:*",))
             assert (status, told["error"]["code"]) == (403, "FORBIDDEN")
-        _, shown = await office.ask("read", may=("read:*",))
-        assert shown["webhook"]["url"] is None, "where it is may be a secret"
-        assert (await office.ask("read", may=("read:a/",)))[0] == 403, "b is linked by name"
-        other = routed("create", body=webhook(streams=["b"]), may=("read:*",), owner="eve")
+        _, shown = await office.ask("read", scopes=("read:*",))
+        assert shown["webhook"]["url"] is None, "the webhook URL may be a secret"
+        assert (await office.ask("read", scopes=("read:a/",)))[0] == 403, "the explicit link to b needs its own scope"
+        other = routed("create", body=webhook(streams=["b"]), scopes=("read:*",), owner="eve")
         other = dataclasses.replace(other, base_url="https://evil.test/v1/stream")
         assert (await office.handler.handle(other))[0] == 200
         await office.write("a/1", 1)
         await asyncio.sleep(1)
-        assert office.hooks[0][2]["callback_url"].startswith(URL), "who confirms it changes nothing"
-        assert (await office.ask("delete"))[0] == 204, "operators may"
+        assert office.hooks[0][2]["callback_url"].startswith(URL), "a repeated create does not change the base URL"
+        assert (await office.ask("delete"))[0] == 204, "an admin may delete any subscription"
 
     play(main)
 
@@ -373,7 +373,7 @@ def test_to_ask_for_what_is_there_shows_nothing_that_one_may_not_read() -> None:
     async def main(office: Office) -> None:
         await office.ask("create", body=webhook())
         await office.ask("link", body={"streams": ["private/1"]})
-        status, told = await office.ask("create", body=webhook(), may=("read:a/",))
+        status, told = await office.ask("create", body=webhook(), scopes=("read:a/",))
         assert (status, told["error"]["code"]) == (403, "FORBIDDEN")
 
     play(main)
@@ -381,8 +381,8 @@ def test_to_ask_for_what_is_there_shows_nothing_that_one_may_not_read() -> None:
 
 def test_what_may_be_nothing_is_asked_for_too() -> None:
     async def main(office: Office) -> None:
-        for may, status in ((("read:a/",), 403), (("read:a/", "read:a"), 201)):
-            assert (await office.ask("create", body=webhook(pattern="a/**"), may=may))[0] == status
+        for scopes, status in ((("read:a/",), 403), (("read:a/", "read:a"), 201)):
+            assert (await office.ask("create", body=webhook(pattern="a/**"), scopes=scopes))[0] == status
 
     play(main)
 

@@ -1,4 +1,4 @@
-"""Whoever is told of work may be slow, dead, lie, lead elsewhere, or answer with ten megabytes."""
+"""Tests of the webhook client against endpoints that are dead, malformed, redirecting or oversized."""
 
 import asyncio
 import socket
@@ -29,7 +29,7 @@ async def told(there: Hooks, answer: bytes, patterns: tuple[str, ...] = HERE) ->
 
 
 @pytest.mark.parametrize(
-    ("url", "may"),
+    ("url", "is_allowed"),
     [
         ("https://worker.example/hook", True),
         ("https://worker.example:8443/", True),
@@ -44,13 +44,13 @@ async def told(there: Hooks, answer: bytes, patterns: tuple[str, ...] = HERE) ->
         ("nothing", False),
     ],
 )
-def test_by_default_only_the_public_internet_is_told(url: str, may: bool) -> None:
-    assert Webhooks(Config.of({}).webhooks).may_ask(url) == may
+def test_by_default_only_the_public_internet_is_told(url: str, is_allowed: bool) -> None:
+    assert Webhooks(Config.of({}).webhooks).may_ask(url) == is_allowed
 
 
-@pytest.mark.parametrize("none", [[], "none"])
-def test_none_at_all(none: object) -> None:
-    assert not Webhooks(Config.of({"webhooks.allow": none}).webhooks).may_ask("https://worker.example/")
+@pytest.mark.parametrize("setting", [[], "none"])
+def test_none_at_all(setting: object) -> None:
+    assert not Webhooks(Config.of({"webhooks.allow": setting}).webhooks).may_ask("https://worker.example/")
 
 
 @looped
@@ -78,15 +78,15 @@ async def test_ten_megabytes_are_not_read() -> None:
 
 
 @pytest.mark.parametrize(
-    "answer", [b"", b"nonsense\r\n\r\n", b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\n{}", b"HTTP/1.1 200 O"]
+    "raw_response", [b"", b"nonsense\r\n\r\n", b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\n{}", b"HTTP/1.1 200 O"]
 )
 @looped
-async def test_who_breaks_off_or_talks_nonsense_was_not_told(answer: bytes) -> None:
+async def test_who_breaks_off_or_talks_nonsense_was_not_told(raw_response: bytes) -> None:
     async with hooks() as there:
 
         async def break_off(_: Told) -> bytes:
             asyncio.get_running_loop().call_later(0.05, there.end)
-            return answer
+            return raw_response
 
         there.answer = break_off
         asks = Webhooks(HERE)
@@ -107,7 +107,7 @@ async def test_who_is_not_there() -> None:
 
 @looped
 async def test_what_is_no_name_is_told_at_once() -> None:
-    """Nobody was: its look-up never ended, and after a hundred of them there was none for others."""
+    """Regression: the DNS lookup never completed, and 100 of them used up the slots for all other lookups."""
     asks = Webhooks(("http://*:*",))
     for name in ("a..b", "a" * 64 + ".example"):
         assert asks.may_ask(f"http://{name}/")
@@ -119,7 +119,7 @@ async def test_what_is_no_name_is_told_at_once() -> None:
 
 @looped
 async def test_a_name_that_leads_elsewhere_by_the_time_it_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    """When the subscription was made, it was a public one. It is looked up once for each connection, and checked."""
+    """A host that was public at creation may be rebound later, so each connection resolves and checks it once."""
     asked = list[str]()
 
     def look_up(host: str, port: int, *_: object, **__: object) -> list[Any]:

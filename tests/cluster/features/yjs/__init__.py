@@ -1,4 +1,1 @@
-"""What the bytes of updates mean, and where documents are.
-
-Documents over HTTP.
-"""
+"""Tests of the Yjs feature."""

@@ -1,4 +1,4 @@
-"""A real server that merges early, and plain HTTP to its documents."""
+"""Test harness: a real server with a low compaction threshold, and a plain HTTP client for its documents."""
 
 import contextlib
 import http.client
@@ -14,7 +14,7 @@ DOCS = "/v1/yjs/test/docs/"
 
 
 class Merging(Server):
-    """Documents are merged when so little was written."""
+    """A server that compacts documents after ``COMPACTION_THRESHOLD_BYTES`` of updates."""
 
     def environment(self) -> dict[str, str]:
         return super().environment() | {"DURABLE_STREAMS_YJS_COMPACTION_THRESHOLD": str(MERGE_AFTER)}
@@ -27,7 +27,7 @@ class Answer(NamedTuple):
 
     @property
     def code(self) -> str:
-        """Of an error."""
+        """The error code in the body."""
         code: str = json.loads(self.body)["error"]["code"]
         return code
 
@@ -37,13 +37,13 @@ class Answer(NamedTuple):
 
 
 class Asking:
-    """One connection."""
+    """HTTP client that sends document requests over one connection."""
 
     def __init__(self, server: Server) -> None:
         self._connection = http.client.HTTPConnection(LOOPBACK, server.ports["http"], timeout=30)
 
     def __call__(self, method: str, doc: str, body: bytes = b"", **headers: str) -> Answer:
-        """``doc``: what follows in the URL; headers with ``_`` for ``-``."""
+        """Send a request. ``doc`` is the rest of the URL, and ``_`` in a header name stands for ``-``."""
         given = {name.replace("_", "-"): value for name, value in headers.items()}
         self._connection.request(method, DOCS + doc, body or None, given)
         answer = self._connection.getresponse()
@@ -52,7 +52,7 @@ class Asking:
 
     @contextlib.contextmanager
     def slowly(self, doc: str) -> Iterator[http.client.HTTPResponse]:
-        """A GET whose body waits until it is read; but for what a small socket takes."""
+        """Start a GET on a socket with a small receive buffer, so that the server stalls until the body is read."""
         other = http.client.HTTPConnection(self._connection.host, self._connection.port)
         with contextlib.closing(other), socket.socket() as small:
             small.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)

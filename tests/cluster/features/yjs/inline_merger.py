@@ -1,4 +1,4 @@
-"""Merges without a process of its own, where none may be."""
+"""An in-process replacement for the merge subprocess, for tests that use simulated time."""
 
 import asyncio
 from collections.abc import Callable
@@ -8,7 +8,7 @@ from durable_streams_cluster.features.yjs.merge_process import Merger
 
 
 class Here(Merger):
-    """On the loop, after so many seconds."""
+    """Merger that runs on the event loop, after a delay of ``delay_s()`` seconds."""
 
     def __init__(self, takes_s: Callable[[], float] = lambda: 0.0) -> None:
         super().__init__()

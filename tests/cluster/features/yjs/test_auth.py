@@ -1,4 +1,4 @@
-"""Documents of a gateway that knows who asks: what a token allows there, and that nobody comes in by another door."""
+"""Tests of the scopes that document requests require, and that the base API cannot bypass them."""
 
 import asyncio
 from random import Random
@@ -17,7 +17,7 @@ DOC = "/v1/yjs/notes/docs/plan"
 
 
 class Documents(Guarded):
-    """A gateway that serves them."""
+    """An authenticated HTTP app that serves Yjs documents."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -38,7 +38,7 @@ class Documents(Guarded):
 
 
 @pytest.mark.parametrize(
-    ("asked", "needed"),
+    ("request_text", "operation"),
     [
         (f"PUT {DOC}", "create"),
         (f"GET {DOC}?offset=-1", "read"),
@@ -52,17 +52,17 @@ class Documents(Guarded):
         (f"DELETE {DOC}", "delete"),
     ],
 )
-def test_each_operation_takes_its_grant(asked: str, needed: str) -> None:
+def test_each_operation_takes_its_grant(request_text: str, operation: str) -> None:
     async def main() -> None:
         gateway = Documents(await started())
         assert (await gateway.ask(f"PUT {DOC}", "all:yjs/notes/")).status == 201
-        answer = await gateway.ask(asked)
-        assert (answer.status, b"UNAUTHORIZED" in answer.body) == (401, asked[:4] != "HEAD")
-        others = "+".join({"read", "append", "create", "delete"} - {needed})
-        for scope in (f"{needed}:yjs/other/", f"{needed}:plan", f"{others}:yjs/notes/"):
-            answer = await gateway.ask(asked, scope)
+        answer = await gateway.ask(request_text)
+        assert (answer.status, b"UNAUTHORIZED" in answer.body) == (401, request_text[:4] != "HEAD")
+        others = "+".join({"read", "append", "create", "delete"} - {operation})
+        for scope in (f"{operation}:yjs/other/", f"{operation}:plan", f"{others}:yjs/notes/"):
+            answer = await gateway.ask(request_text, scope)
             assert answer.status == 403, (scope, asgi.shown(answer))
-        answer = await gateway.ask(asked, f"{needed}:yjs/notes/plan")
+        answer = await gateway.ask(request_text, f"{operation}:yjs/notes/plan")
         assert answer.status is not None
         assert answer.status < 400, asgi.shown(answer)
 

@@ -1,4 +1,4 @@
-"""Documents are merged by the node that leads, and nobody who reads them misses anything."""
+"""Tests that the leader compacts documents and that readers miss no update."""
 
 import asyncio
 import logging
@@ -29,7 +29,7 @@ AFTER = 1500
 
 
 class Room:
-    """A node, its documents, and one who writes one of them."""
+    """A node with a document compactor, and a client that edits one document."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -43,7 +43,7 @@ class Room:
         await self.world.streams.create(Create(path, BINARY, None, None, False, b"", None))
 
     async def write(self, size: int, piece: int = 50) -> None:
-        """So many bytes, in appends of so many."""
+        """Write about ``size`` bytes of updates, each of which inserts ``chunk_size`` characters."""
         while size > 0:
             self.writer.text.insert(0, "".join(self._random.choices("abcdefgh", k=piece)))
             await self.append(frames.frame(self._updates[-1]))
@@ -89,7 +89,7 @@ def test_what_grew_enough_is_merged() -> None:
         assert base is not None
         page = await room.read()
         assert base.upto > AFTER - 100
-        assert len(page.bodies) < 6, "one of all that was merged, and those that came behind"
+        assert len(page.bodies) < 6, "one merged update plus the later ones"
         assert len(page.content) < room.meta.tail
 
     play(main)
@@ -124,16 +124,16 @@ def test_less_is_enough_when_nobody_writes() -> None:
         base = room.meta.base
         assert base is not None
         await asyncio.sleep(5 * CALM_S)
-        assert room.meta.base == base, "once is enough"
+        assert room.meta.base == base, "an idle document is compacted only once"
         await room.read()
         calm.cancel()
 
     play(main)
 
 
-@pytest.mark.parametrize(("away_s", "merged"), [(4 * CALM_S, True), (HANDED_ON_S + 2 * CALM_S, False)])
-def test_whoever_leads_next_goes_on_with_it(away_s: float, merged: bool) -> None:
-    """What the last leader had written down of it stayed until somebody wrote again."""
+@pytest.mark.parametrize(("follower_s", "is_compacted"), [(4 * CALM_S, True), (HANDED_ON_S + 2 * CALM_S, False)])
+def test_whoever_leads_next_goes_on_with_it(follower_s: float, is_compacted: bool) -> None:
+    """Regression: the unfinished compaction of the previous leader remained until the next write."""
 
     async def main(room: Room) -> None:
         calm = asyncio.ensure_future(room.documents.calm())
@@ -142,11 +142,11 @@ def test_whoever_leads_next_goes_on_with_it(away_s: float, merged: bool) -> None
             cast("GroupHandle", SimpleNamespace(is_active_leader=False)),
         )
         await room.write(AFTER // 2)
-        await asyncio.sleep(away_s)
+        await asyncio.sleep(follower_s)
         assert room.meta.base is None
         room.documents._group = leader
         await asyncio.sleep(4 * CALM_S)
-        assert (room.meta.base is not None) == merged
+        assert (room.meta.base is not None) == is_compacted
         await room.read()
         calm.cancel()
 
@@ -159,13 +159,13 @@ def test_one_large_update_does_not_wait_for_the_next_one() -> None:
         await asyncio.sleep(1)
         assert room.meta.base is not None
         page = await room.read()
-        assert page.bodies[1] == b"\2\0\0", "an update that changes nothing was written behind"
+        assert page.bodies[1] == b"\2\0\0", "an empty update was appended"
 
     play(main)
 
 
 def test_what_a_large_document_has_is_merged_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compactor, "AT_A_TIME", 5_000)
+    monkeypatch.setattr(compactor, "MAX_MERGE_BYTES", 5_000)
 
     async def main(room: Room) -> None:
         room.world.driver.group.notifier._listeners.clear()
@@ -184,8 +184,8 @@ def test_what_a_large_document_has_is_merged_in_parts(monkeypatch: pytest.Monkey
 
 
 def test_one_append_that_is_larger_than_a_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It was merged with nothing, for ever."""
-    monkeypatch.setattr(compactor, "AT_A_TIME", 5_000)
+    """Regression: the compactor looped forever without merging the oversized append."""
+    monkeypatch.setattr(compactor, "MAX_MERGE_BYTES", 5_000)
 
     async def main(room: Room) -> None:
         await room.write(2 * AFTER)
@@ -217,7 +217,7 @@ def test_a_large_document_becomes_several_updates() -> None:
         assert len(page.bodies) > 4
         half = await room.world.streams.read(PATH, at)
         assert isinstance(half, Page)
-        assert half.bodies == page.bodies, "whoever stands in what was merged reads all of it"
+        assert half.bodies == page.bodies, "a reader inside the compacted prefix reads all of it"
         first = await room.world.streams.read(PATH, From.START, 1)
         assert isinstance(first, Page)
         rest = await room.world.streams.read(PATH, first.next)
@@ -234,7 +234,10 @@ def test_what_cannot_be_read_is_left_as_it_is(caplog: pytest.LogCaptureFixture) 
             await room.append(frames.frame(b"\xff" * 10))
             await asyncio.sleep(1)
         assert room.meta.base is None
-        assert "is not merged" in caplog.text
+        skipped = [
+            record for record in caplog.records if record.message == "document compaction skipped; invalid update"
+        ]
+        assert {vars(record)["fields"]["path"] for record in skipped} == {PATH}
 
     play(main)
 

@@ -1,4 +1,4 @@
-"""Whatever updates are merged, in whatever order they come: the document is the one that they make."""
+"""Tests that merging any updates, in any order, preserves the document."""
 
 from collections.abc import Sequence
 from random import Random
@@ -19,14 +19,14 @@ def merge(updates: Sequence[bytes]) -> bytes:
     return merged
 
 
-@pytest.mark.parametrize("number", range(40))
-def test_merged_in_parts_with_gaps_between(number: int) -> None:
-    updates, wanted = written(number)
-    rng = Random(number)
+@pytest.mark.parametrize("rng_seed", range(40))
+def test_merged_in_parts_with_gaps_between(rng_seed: int) -> None:
+    updates, wanted = written(rng_seed)
+    rng = Random(rng_seed)
     rng.shuffle(updates)
     first, second = sorted(rng.randrange(1, len(updates) + 1) for _ in range(2))
     merged = merge(updates[:first])
-    merged = merge([merged, *updates[rng.randrange(first + 1) : second]])  # Some come twice.
+    merged = merge([merged, *updates[rng.randrange(first + 1) : second]])  # The overlap adds duplicates.
     assert seen(placed([merged, *updates[second:]])) == wanted
     assert seen(placed([merged], *([each] for each in updates[second:]))) == wanted
 
@@ -52,7 +52,7 @@ def test_a_deletion_of_what_has_not_come_yet_is_kept() -> None:
 
 
 def test_half_an_emoji() -> None:
-    """As a browser has it: of a character that is cut, each half is one that stands for nothing."""
+    """As in a browser, each half of a split surrogate pair becomes a replacement character."""
     whole = b"\1\1\5\0\4\1\1a\6a\xf0\x9f\x98\x80b\0"
     second_half_gone = b"\0\1\5\1\2\1"
     (first, gone, last, _) = read(merge([whole, second_half_gone]))
@@ -90,21 +90,21 @@ def test_values_of_a_key_stay_apart() -> None:
     assert [each.size for each in pieces] == [1, 1]
 
 
-@pytest.mark.parametrize("number", range(20))
-def test_of_several_each_can_be_read_at_once(number: int) -> None:
-    updates, wanted = written(number, 200)
+@pytest.mark.parametrize("rng_seed", range(20))
+def test_of_several_each_can_be_read_at_once(rng_seed: int) -> None:
+    updates, wanted = written(rng_seed, 200)
     parts = merging.merge(updates, 50)
     doc: Doc[Any] = Doc()
     for each in parts:
         doc.apply_update(each)
-        assert get_update(each, doc.get_state())[0] == 0, "nothing waits for what comes later"
+        assert get_update(each, doc.get_state())[0] == 0, "no item depends on a later update"
     assert seen(doc) == wanted
     assert len(parts) > 1 or len(parts[0]) < 150
     assert merge(parts) == merge(updates)
 
 
 def test_formatted_text_is_one_update() -> None:
-    """In parts, a browser would see two marks with nothing between them, and take them away for everybody."""
+    """If it were split, a browser could see two marks without the text between them and delete them for all."""
     updates = list[bytes]()
     writer = Writer(1, updates)
     for _ in range(20):

@@ -1,4 +1,4 @@
-"""A process merges for the one that serves."""
+"""Tests of the subprocess that merges and validates updates."""
 
 import asyncio
 import os

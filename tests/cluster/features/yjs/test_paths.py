@@ -1,4 +1,4 @@
-"""URLs of documents, and the streams that they are."""
+"""Tests of the mapping from document URLs to stream paths."""
 
 import pytest
 
@@ -50,5 +50,4 @@ def test_no_presence(name: str) -> None:
 
 
 def test_documents_keep_apart() -> None:
-    """No service or name can be such that the stream is another one's."""
     assert document(b"a/docs/b/c").log != document(b"a-b/docs/c").log

@@ -1,4 +1,4 @@
-"""What is said in a room is heard by all who are in it, and forgotten soon."""
+"""Tests of the delivery, retention and size limits of awareness rooms."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -22,7 +22,7 @@ async def heard(rooms: Rooms, at: Offset | From = From.START, name: str = "a") -
 
 
 class Listener:
-    """Reads whenever it is woken."""
+    """A listener that reads the room whenever it is notified."""
 
     def __init__(self, rooms: Rooms, name: str = "a") -> None:
         self.rooms, self.name, self.at = rooms, name, Offset(0, 0)
@@ -53,7 +53,7 @@ def test_words_are_kept_for_half_a_minute() -> None:
         assert await heard(rooms) == []
         rooms.tidy()
         assert (rooms._rooms, rooms._kept) == ({}, 0)
-        assert await heard(rooms, at) == [], "of a room that was, nothing is known"
+        assert await heard(rooms, at) == [], "an offset of a removed room yields no updates"
         rooms.say("a", b"three")
         assert await heard(rooms, at) == [b"three"]
 
@@ -79,7 +79,7 @@ def test_listeners_are_told_together_and_not_too_often() -> None:
         for each in some:
             assert each.heard == [b"%d" % number for number in range(100)]
             assert len(each.pages) <= 7
-        assert len({id(page) for each in some for page in each.pages}) <= 7, "one page for all"
+        assert len({id(page) for each in some for page in each.pages}) <= 7, "listeners share pages"
         for each in some:
             rooms.remove("a", each)
 
@@ -104,7 +104,7 @@ def test_a_room_is_bounded_and_so_are_all() -> None:
             rooms.say("a", b"x" * (KEPT_BYTES // 2))
         assert len(await heard(rooms)) == 2
         rooms.say("a", b"y" * (2 * KEPT_BYTES))
-        assert len(await heard(rooms)) == 1, "the newest is always there"
+        assert len(await heard(rooms)) == 1, "the latest update is always retained"
         kept, module.MOST_BYTES = module.MOST_BYTES, KEPT_BYTES
         try:
             for number in range(5):

@@ -1,4 +1,4 @@
-"""What browsers can read of an update, and what not."""
+"""Tests that the codec accepts the updates that browsers can decode, and rejects the others."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from durable_streams_cluster.features.yjs.update_codec import DEEPEST, MOST, TEX
 from tests.client.yjs.writers import written
 
 TOP = b"\1\1a"
-"""At the top, and called ``a``."""
+"""Encoded parent info for the root type named ``a``."""
 
 
 def update(*pieces: bytes, client: int = 5, deleted: bytes = b"\0") -> bytes:
@@ -23,9 +23,9 @@ def test_what_it_consists_of() -> None:
     check(text)
 
 
-@pytest.mark.parametrize("number", range(5))
-def test_pieces_are_written_as_they_were_read(number: int) -> None:
-    for each in written(number)[0]:
+@pytest.mark.parametrize("rng_seed", range(5))
+def test_pieces_are_written_as_they_were_read(rng_seed: int) -> None:
+    for each in written(rng_seed)[0]:
         pieces = [piece for piece in read(each) if isinstance(piece, Piece)]
         assert b"".join(map(write, pieces)) in each
 
@@ -48,7 +48,8 @@ def test_all_that_there_is(content: bytes) -> None:
         *(b"\x08\1\x73", b"\x08\1\x70", b"\x09\1g\x7f", b"\x0b\1", b"\x1f\1", b"\x08\xff\xff\xff\xff\x0f"),
         *(b"\x08\1\x7d\xff" + b"\xff" * 7 + b"\1", b"\x08\1" + b"\x75\1" * (DEEPEST + 2) + b"\x7e"),
         b"\x05" + var_uint(5_000) + b"[" * 2_500 + b"]" * 2_500,
-        b"\x05" + var_uint(8 * 300 + 1) + b'{"a":[' * 300 + b"1" + b"]}" * 300,  # Any Python could read it.
+        # Over the depth limit, although every Python version could parse it.
+        b"\x05" + var_uint(8 * 300 + 1) + b'{"a":[' * 300 + b"1" + b"]}" * 300,
     ],
 )
 def test_what_no_browser_can_read(content: bytes) -> None:
@@ -57,7 +58,7 @@ def test_what_no_browser_can_read(content: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "whole",
+    "encoded",
     [
         b"",
         b"\0",
@@ -69,9 +70,9 @@ def test_what_no_browser_can_read(content: bytes) -> None:
         b"\xff\xff\xff\x0f\0",
     ],
 )
-def test_wholes_that_make_no_sense(whole: bytes) -> None:
+def test_wholes_that_make_no_sense(encoded: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
-        check(whole)
+        check(encoded)
 
 
 def test_things_next_to_each_other_are_not_deep() -> None:

@@ -1,4 +1,4 @@
-"""An update that a browser sends once is stored, though a cluster that elects a leader cannot yet."""
+"""Tests that the writer retries transient failures, because browsers send each update only once."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -22,7 +22,7 @@ UPDATE = b"\2\0\0"
 
 
 class Failing:
-    """Streams that fail so often, with this."""
+    """A stream service whose first ``times`` appends raise ``error``."""
 
     def __init__(self, error: ClusterError, times: int) -> None:
         self._error, self._times = error, times
@@ -43,7 +43,9 @@ def play(streams: Failing, main: Callable[[Writing], Awaitable[None]], **limits:
     simulate(run)
 
 
-@pytest.mark.parametrize("error", [Unavailable("an election"), Overloaded("much to do"), OutcomeUnknown("it died")])
+@pytest.mark.parametrize(
+    "error", [Unavailable("no leader"), Overloaded("queue full"), OutcomeUnknown("leader crashed")]
+)
 def test_it_waits_until_it_can_be_stored(error: ClusterError) -> None:
     streams = Failing(error, 20)
 
@@ -57,8 +59,8 @@ def test_it_waits_until_it_can_be_stored(error: ClusterError) -> None:
 
 def test_it_does_not_wait_for_ever_and_not_for_what_will_not_change() -> None:
     for error, least_s, most_s in (
-        (Unavailable("gone"), PATIENCE_S, PATIENCE_S + 1),
-        (Forbidden("no", "append"), 0, 0),
+        (Unavailable("no leader"), PATIENCE_S, PATIENCE_S + 1),
+        (Forbidden("permission denied", "append"), 0, 0),
     ):
 
         async def main(
@@ -81,11 +83,11 @@ def test_what_waits_is_bounded() -> None:
         await asyncio.wait([first])
         assert first.result().status == 204
 
-    play(Failing(Unavailable("an election"), 20), main, max_append_bytes=10, max_inflight_bytes=10)
+    play(Failing(Unavailable("no leader"), 20), main, max_append_bytes=10, max_inflight_bytes=10)
 
 
 def test_what_is_checked_is_bounded_too() -> None:
-    """And it is not checked here."""
+    """A large body is validated by the merger, and counts against the limit while it waits there."""
 
     async def main(writing: Writing) -> None:
         writing._merger = Here(lambda: 5.0)
