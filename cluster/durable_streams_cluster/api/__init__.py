@@ -3,11 +3,11 @@
 A node implements it in ``service``, and a standalone gateway in ``gateway``.
 
 Modules:
-    interface: The ``Streams`` protocol and its result types.
+    interface: The ``StreamService`` protocol and its result types.
     validation: Request rules that apply to both HTTP and gRPC.
     future: The pending outcome of a write.
     watch: Waiting for a stream to change.
-    backpressure: The memory budget for unsent responses.
+    backpressure: Read backpressure, through a memory budget for unsent responses.
 
 May depend on ``streams`` and the packages below it.
 """

@@ -1,7 +1,9 @@
-"""A memory budget for response bytes that clients have not yet read.
+"""Read backpressure: a memory budget for response bytes that clients have not yet read.
 
-Under pressure, pages shrink so that they fit into the socket buffer, and well-behaved readers simply read more often.
-A page that cannot shrink (one large append) is rejected. The listeners disconnect readers that make no progress.
+Under pressure, pages shrink so that they fit into the socket buffer, and well-behaved readers simply read more often. A
+page that cannot shrink (one large append) is rejected. The listeners disconnect readers that make no progress.
+
+Backpressure on writes is in ``driver.admission``.
 """
 
 from durable_streams_cluster.api.interface import Page
@@ -10,12 +12,12 @@ from durable_streams_cluster.common.limits import Limits
 
 
 class ResponseBudget:
-    """Sizes and admits responses according to the unsent bytes of all listeners that share it."""
+    """Backpressure policy that sizes and admits responses by the unsent bytes of all listeners sharing it."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self.unsent_bytes = 0
-        """A listener adds the bytes that it buffers and subtracts them once they are sent or dropped."""
+        """Bytes buffered for clients. Each listener adds what it buffers and subtracts what is sent or dropped."""
 
     @property
     def is_under_pressure(self) -> bool:
@@ -23,7 +25,7 @@ class ResponseBudget:
         return self.unsent_bytes >= self._limits.max_unsent_bytes // 2
 
     def page_bytes(self) -> int | None:
-        """Return the page size to read, or None for the default."""
+        """Return the page size to read in bytes, or None for the default."""
         return self._limits.backpressure_read_bytes if self.is_under_pressure else None
 
     def page_of_at_most(self, requested: int) -> int | None:
@@ -40,7 +42,7 @@ class ResponseBudget:
     def check(self, size: int) -> None:
         """Raise Overloaded unless ``size`` bytes may be sent now."""
         if not self.has_room(size):
-            raise Overloaded("too much was sent to readers that have not taken it yet; read again later")
+            raise Overloaded("too many response bytes are buffered for slow readers; retry the read later")
 
     def admit(self, page: Page) -> Page:
         """Return the page if it may be sent now; otherwise raise Overloaded."""

@@ -1,4 +1,4 @@
-"""The outcome of a write, for one who waits for it."""
+"""A lightweight future for the outcome of a write."""
 
 import asyncio
 import logging
@@ -10,15 +10,15 @@ from durable_streams_cluster.streams.outcomes import Outcome
 _log = logging.getLogger(__name__)
 
 Told = Outcome | Exception
-"""An outcome, or why there is none: most often a ``ClusterError``."""
+"""The outcome of a write, or the exception that prevented one (usually a ``ClusterError``)."""
 
 
 class Answer:
-    """An outcome that is known later: await it, or give a listener, which ``tell`` calls by itself.
+    """The pending result of a write. Await it, or register a callback.
 
-    A future calls back in another turn of the loop, each callback by its own handle: a fifth of what it costs to answer
-    a small append over HTTP, where nobody waits and the callback is the answer. Listeners must be short: ``tell`` is
-    called for all outcomes of a turn in a row.
+    Unlike ``asyncio.Future``, it runs its callbacks synchronously. Scheduling a handle for each callback would account
+    for a fifth of the cost of a small HTTP append, where no task waits and the callback sends the response. Callbacks
+    must be fast, because all writes of one step are resolved consecutively.
     """
 
     __slots__ = ("_listeners", "_told")
@@ -28,14 +28,14 @@ class Answer:
         self._listeners: list[Callable[[Told], None]] = []
 
     def then(self, listener: Callable[[Told], None]) -> None:
-        """Call ``listener`` once it is known, which may be now; what it raises is logged."""
+        """Call ``callback`` with the result, immediately if it is already set. Its exceptions are logged."""
         if self._told is None:
             self._listeners.append(listener)
         else:
             _tell(listener, self._told)
 
     def tell(self, told: Told) -> None:
-        """It is known; nothing happens when it was before."""
+        """Set the result and run the callbacks. Do nothing if the result is already set."""
         if self._told is None:
             self._told = told
             for listener in self._listeners:
@@ -51,14 +51,14 @@ class Answer:
 
 
 def outcome(told: Told) -> Outcome:
-    """The outcome; raises what there is in place of one."""
+    """Return the outcome, or raise the result if it is an exception."""
     if isinstance(told, Exception):
         raise told
     return told
 
 
 def finish(future: asyncio.Future[None]) -> None:
-    """Let whoever waits go on, if anybody still does."""
+    """Resolve ``future`` unless it is already done or cancelled."""
     if not future.done():
         future.set_result(None)
 
@@ -66,5 +66,5 @@ def finish(future: asyncio.Future[None]) -> None:
 def _tell(listener: Callable[[Told], None], told: Told) -> None:
     try:
         listener(told)
-    except Exception:  # Whoever tells has others to tell.
-        _log.exception("an outcome was not taken")
+    except Exception:  # The remaining callbacks must still run.
+        _log.exception("write result callback failed")

@@ -1,7 +1,8 @@
-"""The one door to streams: for the HTTP gateway, gRPC and tests. Served here (``service``) or elsewhere.
+"""The stream service interface that the HTTP API, the gRPC API and tests call.
 
-Writes answer with the replicated ``Outcome``, rejections included; reads with a page or a rejection. What this node
-cannot do now is a ``ClusterError``.
+A node implements it locally (``service``), and a standalone gateway implements it remotely. Writes resolve to the
+replicated ``Outcome``, which includes rejections. Reads return a page or a rejection. A request that the node cannot
+serve at present raises ``ClusterError``.
 """
 
 from collections.abc import Callable
@@ -19,78 +20,84 @@ from durable_streams_cluster.streams.view import Record
 
 
 class From(Enum):
-    """Where to read from, besides an offset (PROTOCOL 8, sentinels)."""
+    """Special start positions that a read accepts in place of an offset (PROTOCOL 8)."""
 
     START = "-1"
     NOW = "now"
 
 
 class BadOffset(msgspec.Struct, frozen=True):
-    """The offset is not the end of an append of this stream: never minted by this system."""
+    """Rejection: the offset is not at an append boundary of this stream, so the server never issued it."""
 
 
 class OffsetGone(msgspec.Struct, frozen=True):
-    """The offset belongs to another stream that had this path, or to data that is no longer kept."""
+    """Rejection: the offset belongs to an earlier stream at this path, or to data that is no longer retained."""
 
     first: Offset
-    """Where what is kept begins."""
+    """The first retained offset."""
 
 
 ReadRejected = NotFound | SoftDeleted | BadOffset | OffsetGone
 
 
 class Page(msgspec.Struct):
-    """One read: whole appends, in order. Shared by everybody who reads the same range; never changed."""
+    """The result of one read: complete appends, in order.
+
+    Readers of the same range share one page, so callers must not modify it.
+    """
 
     stream: str
-    """Names the stream for ever: another stream at the same path has another name."""
+    """Permanent ID of the stream. A stream that is recreated at the same path has a different ID."""
     content_type: str
     is_json: bool
     start: Offset
     next: Offset
     records: list[Record]
     up_to_date: bool
-    """Nothing more was there when the page was made."""
+    """Whether the page reached the tail of the stream when it was built."""
     closed: bool
-    """The stream is closed and the page reaches its end."""
+    """Whether the stream is closed and the page reaches its end."""
     ttl_s: int | None
     expires_at_ms: int | None
     encoded: dict[str, bytes]
-    """Forms of the bodies made by readers, kept for the next reader of the same page."""
+    """Cache of encoded response bodies, which readers fill for later readers of the same page."""
     behind: int = 0
-    """Bytes of the stream behind the page, when it was made."""
+    """Bytes between the end of the page and the tail of the stream when the page was built."""
     after_cr: bool = False
-    """Of text: the page begins with a line feed, right behind a carriage return: one line end in two appends."""
+    """Whether this text page starts with the LF of a CRLF whose CR ends the previous append."""
     eras: tuple[Offset, ...] = ()
-    """Of JSON whose readers over HTTP are told where events of Durable State are (``http_api.event_offsets``): where
-    each generation of offsets begins that an append here has."""
+    """The start offset of each generation that the page's appends belong to.
+
+    Set only for JSON streams whose HTTP responses carry the offsets of Durable State events
+    (``http_api.event_offsets``).
+    """
 
     compacted: int = 0
-    """Bytes; before this place of the stream, changes may be left out that later ones made void (``compaction``)."""
+    """The byte position before which compaction may have removed superseded changes (``streams.compaction``)."""
 
     @property
     def bodies(self) -> list[bytes]:
-        """Append by append."""
+        """The body of each append."""
         return [body for record in self.records for body in record.appends]
 
     @property
     def ends(self) -> list[int]:
-        """Where each of them ends, in bytes."""
+        """The end position of each append, in bytes."""
         return [end for record in self.records for end in record.ends]
 
     @property
     def is_whole(self) -> bool:
-        """Whether nothing is left out, so that each append begins where the one before ends."""
+        """Whether the page is unaffected by compaction, so that each append starts where the previous one ends."""
         return self.start.position >= self.compacted
 
     @property
     def size(self) -> int:
-        """Bytes of the appends together."""
+        """The total size of the appends, in bytes."""
         return sum(len(record.body) for record in self.records)
 
     @property
     def content(self) -> bytes:
-        """All of it, as a reader gets it: of JSON an array of its messages (PROTOCOL 9.1)."""
+        """The response body: the concatenated appends, or an array of messages in JSON mode (PROTOCOL 9.1)."""
         if self.is_json:
             if "content" not in self.encoded:
                 self.encoded["content"] = b"[" + b",".join(self.bodies) + b"]"
@@ -99,43 +106,44 @@ class Page(msgspec.Struct):
 
 
 class Described(msgspec.Struct, frozen=True):
-    """What is known of a stream besides its data (PROTOCOL 5.5)."""
+    """The public metadata of a stream (PROTOCOL 5.5)."""
 
     path: str
     content_type: str
     first_offset: Offset
-    """Where what is kept begins."""
+    """The first retained offset."""
     next_offset: Offset
-    """Where it ends."""
+    """The tail offset."""
     closed: bool
     ttl_s: int | None
     expires_at_ms: int | None
 
     @property
     def is_json(self) -> bool:
-        """Whether it is a stream of JSON messages (PROTOCOL 9.1)."""
+        """Whether the stream is in JSON mode (PROTOCOL 9.1)."""
         return is_json(self.content_type)
 
 
 class Watch(Protocol):
-    """Told when one stream moves. Register first, then read: no wake falls between.
+    """A context manager that delivers change notifications for one stream.
 
-    A context manager; it may be entered again, and in between no move is seen.
+    Enter it before reading, so that no change is missed between the read and the wait. It can be entered again after it
+    has exited, but does not see the changes in between.
     """
 
     moved: bool
-    """Whether the stream moved since the last ``wait``: the next one ends at once."""
+    """Whether the stream has changed since the last ``wait``. If so, the next ``wait`` returns immediately."""
 
     async def wait(self, timeout_s: float) -> bool:
-        """Until the stream moved since the last ``wait`` (True), or ``timeout_s`` seconds passed (False)."""
+        """Wait for a change since the last ``wait``. Return False if ``timeout_s`` seconds pass without one."""
         ...
 
     def wake(self) -> None:
-        """End the wait now."""
+        """Signal a change, which ends the current or next wait."""
         ...
 
     def call(self, moved: Callable[[], None]) -> None:
-        """Call ``moved`` at each move, too, until this is left; it must be short."""
+        """Also call ``callback`` on every change until the context exits. The callback must be fast."""
         ...
 
     def __enter__(self) -> Self: ...
@@ -144,28 +152,33 @@ class Watch(Protocol):
 
 
 class Readable(Protocol):
-    """What can be read, live or not."""
+    """A source of catch-up and live reads."""
 
     async def read(
         self, path: str, at: Offset | From, max_bytes: int | None = None, *, fresh: bool = True
     ) -> Page | ReadRejected:
-        """Whole appends from ``at`` on, up to a page (PROTOCOL 5.6).
+        """Read up to one page of complete appends, starting at ``at`` (PROTOCOL 5.6).
 
-        ``max_bytes`` asks for a smaller page than usual; it still holds one append, however large. Fresh, it is as new
-        as anything that anybody was told before the call, and renews a sliding window. Else it is what is here, and
-        never older than what was here before: for who was woken, or goes on with the next page.
+        Args:
+            path: The stream's path.
+            at: The offset or sentinel to start from.
+            max_bytes: A page size below the default. A page always holds at least one append, however large.
+            linearizable: If true, the read reflects every result that any client received before the call, and renews
+                the stream's TTL. If false, it uses the local state, which may be stale but never moves backwards. That
+                is enough after a change notification, or for a subsequent page.
         """
         ...
 
     def watch(self, path: str) -> Watch:
-        """Be told when the stream at ``path`` moves."""
+        """Return a watch on the stream at ``path``."""
         ...
 
 
 async def type_of_fork(streams: "Streams", path: str, source: str) -> str:
-    """What the body of a fork is that came without a type: as its source, or the stream that is at ``path`` already.
+    """Return the content type to assume for the body of a fork request that specifies none.
 
-    Where neither is, it is bytes: should a source come meanwhile that is something else, there will be no fork.
+    It is the type of the source or, failing that, of the stream that already exists at ``path``. If neither exists, it
+    is the default type. If a source of another type is then created concurrently, the fork is rejected.
     """
     for each in (source, path):
         found = await streams.head(each)
@@ -175,35 +188,36 @@ async def type_of_fork(streams: "Streams", path: str, source: str) -> str:
 
 
 class Streams(Readable, Protocol):
-    """Streams by path. Every call may raise ``ClusterError``."""
+    """Operations on streams, addressed by path. Every method may raise ``ClusterError``.
+
+    The write methods either raise an error immediately or deliver it through the future. One caller's writes to a
+    stream are applied in call order, so the caller can pipeline them without waiting for results.
+    """
 
     def create(self, command: Create) -> Answer:
-        """Create or confirm (PROTOCOL 5.1, 4.2). Raises at once, or tells it later; so do the other two.
-
-        What one caller asks of a stream, one call after the other, happens in that order: no answer need be waited for.
-        """
+        """Create a stream, or confirm that it exists with the same configuration (PROTOCOL 5.1, 4.2)."""
         ...
 
     def append(self, command: Append) -> Answer:
-        """Append, close, or both (PROTOCOL 5.2, 5.3)."""
+        """Append to a stream, close it, or both (PROTOCOL 5.2, 5.3)."""
         ...
 
     def delete(self, command: Delete) -> Answer:
-        """Delete (PROTOCOL 5.4)."""
+        """Delete a stream (PROTOCOL 5.4)."""
         ...
 
     async def head(self, path: str) -> Described | NotFound | SoftDeleted:
-        """What is known of a stream; renews nothing (PROTOCOL 5.5)."""
+        """Return a stream's metadata without renewing its TTL (PROTOCOL 5.5)."""
         ...
 
     async def list_streams(self, prefix: str, after: str, limit: int) -> list[Described]:
-        """At most ``limit`` streams whose path begins with ``prefix``, by path, beginning behind ``after``.
+        """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``.
 
-        In the order of UTF-8. Deleted streams are not among them, nor what gateways keep (``RESERVED``), unless
-        ``prefix`` begins so. Fewer than ``limit`` means that there are no more.
+        Paths are in UTF-8 byte order. Deleted streams are omitted. So are internal streams, unless ``prefix`` starts
+        with ``RESERVED``. A result shorter than ``limit`` means that there are no more streams.
         """
         ...
 
     def read_now(self, path: str, at: Offset | From, max_bytes: int | None = None) -> Page | ReadRejected | None:
-        """What a fresh ``read`` would answer, if that is known here and now; None: it takes a wait, so ask that."""
+        """Return the result of a linearizable ``read`` if it is available without waiting, otherwise None."""
         ...

@@ -1,7 +1,8 @@
-"""What is asked of streams has to keep these rules, over HTTP and gRPC alike (PROTOCOL 4.2, 5, 8, 9). Pure.
+"""Request validation shared by the HTTP and gRPC APIs (PROTOCOL 4.2, 5, 8, 9).
 
-Each function takes a value as it was sent and returns what the commands carry; ``field`` is what whoever sent it calls
-it, for the error. A value that breaks a rule raises ``BadRequest``; nothing was stored then.
+The functions are pure. Each takes a value as the client sent it, and most return the form that commands carry.
+``field`` is the value's name in the client's protocol, for use in the error. An invalid value raises ``BadRequest``
+before anything is stored.
 """
 
 import re
@@ -14,21 +15,23 @@ from durable_streams_cluster.streams.metadata import is_json
 from durable_streams_cluster.streams.offsets import Offset
 
 INVALID_JSON = "invalid_json"
-"""Code of a body that cannot be a record: it is said only of an open JSON stream."""
+"""Error code for a body that is not a valid JSON record. It is reported only for an open JSON stream."""
 TOO_LARGE = "too_large"
 
 END_OF_TIME_MS = 253_402_300_800_000
-"""The year 10000, in Unix milliseconds: a stream's end lies before."""
+"""The start of the year 10000 in Unix milliseconds, which is the exclusive upper bound on expiry times."""
 
 _CONTENT_TYPE = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+/[!#$%&'*+.^_`|~0-9A-Za-z-]+[ \t]*(;[\x20-\x7e\t]*)?")
 _CONTROL = re.compile("[\x00-\x1f\x7f]")
 
 
 class BadRequest(Exception):
-    """A request that breaks a rule; nothing was stored.
+    """An invalid request. Nothing was stored.
 
-    ``field`` names the header, parameter or part that is wrong, ``rule`` says what it must be, ``code`` what it is to
-    programs.
+    Attributes:
+        field: The name of the invalid header, parameter or part.
+        rule: The violated rule, phrased to follow the field's name.
+        code: The machine-readable error code.
     """
 
     def __init__(self, field: str, rule: str, code: str = "bad_request") -> None:
@@ -42,21 +45,20 @@ class BadRequest(Exception):
 
 
 def has_control(text: str) -> bool:
-    """Whether a text holds what no path does."""
+    """Return whether ``text`` contains an ASCII control character, which is not allowed in paths."""
     return _CONTROL.search(text) is not None
 
 
 def stream_path(path: str, field: str, max_bytes: int, *, by_gateway: bool = False) -> str:
-    """The path of a stream: what could name two things, or climb, is refused.
-
-    Refused: empty segments, ``.`` and ``..``, control characters, what is not UTF-8, too long; and, unless a gateway
-    asks, ``__ds`` as the first segment, which is reserved for control APIs (PROTOCOL 6).
+    """Validate a stream path, rejecting any that is ambiguous or could allow path traversal.
 
     Raises:
-        BadRequest: it breaks a rule.
+        BadRequest: The path is empty, too long or not UTF-8, or contains a control character or an empty, ``.`` or
+            ``..`` segment. Unless ``by_gateway`` is set, a first segment of ``__ds`` is also rejected, because it is
+            reserved for control APIs (PROTOCOL 6).
     """
     if not path:
-        raise BadRequest(field, "is empty: a stream is at /v1/stream/<path>")
+        raise BadRequest(field, "is empty: stream URLs have the form /v1/stream/<path>")
     try:
         size = len(path.encode())
     except UnicodeEncodeError:
@@ -76,7 +78,7 @@ def stream_path(path: str, field: str, max_bytes: int, *, by_gateway: bool = Fal
 
 
 def path_too_long(field: str, max_bytes: int) -> BadRequest:
-    """It has more than ``max_bytes``."""
+    """Return the error for a path that is longer than ``max_bytes``."""
     return BadRequest(field, f"is longer than {max_bytes} bytes", "path_too_long")
 
 
@@ -84,7 +86,7 @@ def path_too_long(field: str, max_bytes: int) -> BadRequest:
 
 
 def content_type(text: str, field: str, limits: Limits) -> str:
-    """A content type as it was sent: ``type/subtype`` with optional parameters."""
+    """Validate a content type: ``type/subtype`` with optional parameters."""
     if len(text) > limits.max_content_type_bytes:
         raise BadRequest(field, f"is longer than {limits.max_content_type_bytes} bytes")
     if not _is_content_type(text):
@@ -92,52 +94,52 @@ def content_type(text: str, field: str, limits: Limits) -> str:
     return text
 
 
-@lru_cache(maxsize=256)  # Most requests have one of few.
+@lru_cache(maxsize=256)  # Most requests use one of a few types.
 def _is_content_type(text: str) -> bool:
     return _CONTENT_TYPE.fullmatch(text) is not None
 
 
 def integer(value: int, field: str, maximum: int = MAX_SAFE_INTEGER) -> int:
-    """A number from 0 to ``maximum``."""
+    """Validate that ``value`` is between 0 and ``maximum``, inclusive."""
     if not 0 <= value <= maximum:
         raise BadRequest(field, f"must be an integer from 0 to {maximum}, without sign or leading zeros")
     return value
 
 
 def ttl(seconds: int, field: str) -> int:
-    """A sliding window, in seconds."""
+    """Validate a TTL in seconds."""
     return integer(seconds, field, MAX_TTL_S)
 
 
 def expires_at(unix_ms: int, field: str) -> int:
-    """The end of a stream, in Unix milliseconds."""
+    """Validate an expiry time in Unix milliseconds."""
     if not 0 <= unix_ms < END_OF_TIME_MS:
-        raise BadRequest(field, "lies, in UTC, before 1970 or after 9999")
+        raise BadRequest(field, "must be within the years 1970 to 9999 (UTC)")
     return unix_ms
 
 
 def one_end(ttl_s: int | None, expires_at_ms: int | None, field: str, other: str) -> None:
-    """A stream has a window, an end, or neither."""
+    """Reject a request that sets both a TTL and an expiry time."""
     if ttl_s is not None and expires_at_ms is not None:
-        raise BadRequest(field, f"and {other} exclude each other")
+        raise BadRequest(field, f"and {other} are mutually exclusive")
 
 
 def stream_seq(value: bytes, field: str, limits: Limits) -> bytes:
-    """Stream-Seq: opaque bytes, compared byte by byte (PROTOCOL 5.2)."""
+    """Validate a Stream-Seq value, which is an opaque string that is compared bytewise (PROTOCOL 5.2)."""
     if not 0 < len(value) <= limits.max_stream_seq_bytes:
         raise BadRequest(field, f"must have 1 to {limits.max_stream_seq_bytes} bytes")
     return value
 
 
 def producer_id(value: bytes, field: str, limits: Limits) -> str:
-    """The name of a producer (PROTOCOL 5.2.1)."""
+    """Validate and decode a producer ID (PROTOCOL 5.2.1)."""
     if not 0 < len(value) <= limits.max_producer_id_bytes:
         raise BadRequest(field, f"must have 1 to {limits.max_producer_id_bytes} bytes")
     return value.decode("latin-1")
 
 
 def offset(text: str, field: str, rule: str) -> Offset:
-    """An offset that this system gave out; ``rule`` is what is said of another text."""
+    """Parse an offset, using ``rule`` as the error text if it is malformed."""
     try:
         return offsets.parse(text)
     except ValueError:
@@ -148,7 +150,7 @@ def offset(text: str, field: str, rule: str) -> Offset:
 
 
 def record(body: bytes, type_: str | None) -> bytes:
-    """The stored form: as sent, or in JSON mode the messages joined by commas (PROTOCOL 9.1)."""
+    """Convert a body to its stored form: unchanged, or comma-separated messages in JSON mode (PROTOCOL 9.1)."""
     if type_ is None or (type_ != "application/json" and not is_json(type_)):
         return body
     try:
@@ -158,7 +160,7 @@ def record(body: bytes, type_: str | None) -> bytes:
 
 
 def appended(body: bytes, type_: str) -> bytes:
-    """The stored form of what is appended, which is not nothing."""
+    """Convert the body of an append to its stored form, rejecting an empty JSON array."""
     found = record(body, type_)
     if not found:
         raise BadRequest("body", "is an empty array: there is nothing to append", INVALID_JSON)
@@ -166,16 +168,17 @@ def appended(body: bytes, type_: str) -> bytes:
 
 
 def fits(size: int, limits: Limits) -> None:
-    """Whether a body of so many bytes is taken."""
+    """Reject a body of ``size`` bytes if it exceeds the append size limit."""
     if size > limits.max_append_bytes:
         raise BadRequest("body", f"is larger than {limits.max_append_bytes} bytes", TOO_LARGE)
 
 
 def one_condition(append: Append, field: str, other: str) -> Append:
-    """An append has a producer or a condition on the tail; the two answer a retry differently.
+    """Reject an append that has both a producer and an If-Match condition.
 
-    To a producer, a duplicate is a success; to the condition, a tail that moved is not.
+    The two handle a retry differently. For a producer, a duplicate is a success. For If-Match it is a failure, because
+    the first attempt moved the tail.
     """
     if append.if_match is not None and append.producer is not None:
-        raise BadRequest(field, f"and {other} exclude each other")
+        raise BadRequest(field, f"and {other} are mutually exclusive")
     return append

@@ -1,4 +1,4 @@
-"""To wait for one stream to move, wherever it is said that it did."""
+"""The implementation of ``Watch`` on top of any source of change notifications."""
 
 import asyncio
 from collections.abc import Callable
@@ -8,19 +8,19 @@ from durable_streams_cluster.api.future import finish
 
 
 class Registry(Protocol):
-    """Who is called when which stream moves."""
+    """A registry of callbacks for changes to streams."""
 
     def register(self, path: str, token: object, wake: Callable[[], None]) -> None:
-        """Call ``wake`` whenever the stream at ``path`` moves, or may have, until ``remove``."""
+        """Call ``wake`` whenever the stream at ``path`` may have changed, until ``remove`` is called."""
         ...
 
     def remove(self, path: str, token: object) -> None:
-        """Forget a registration; not an error when it is not there."""
+        """Remove a registration, if it exists."""
         ...
 
 
 class PathWatch:
-    """See ``api.Watch``."""
+    """A ``Watch`` on one path."""
 
     __slots__ = ("_called", "_future", "_path", "_registry", "moved")
 
@@ -28,7 +28,7 @@ class PathWatch:
         self._registry = registry
         self._path = path
         self.moved = False
-        """See ``api.Watch``."""
+        """Whether the stream has changed since the last ``wait``."""
         self._called: Callable[[], None] | None = None
         self._future: asyncio.Future[None] | None = None
 
@@ -38,10 +38,10 @@ class PathWatch:
 
     def __exit__(self, *exc: object) -> None:
         self._registry.remove(self._path, self)
-        self._called = None  # Who is called mostly knows this one.
+        self._called = None  # Break the reference cycle: the callback usually refers to this watch.
 
     def wake(self) -> None:
-        """See ``api.Watch``."""
+        """Signal a change, which ends the current or next wait."""
         self.moved = True
         if self._called is not None:
             self._called()
@@ -49,11 +49,11 @@ class PathWatch:
             self._future.set_result(None)
 
     def call(self, moved: Callable[[], None]) -> None:
-        """See ``api.Watch``."""
+        """Also call ``callback`` on every change until the context exits."""
         self._called = moved
 
     async def wait(self, timeout_s: float) -> bool:
-        """See ``api.Watch``."""
+        """Wait for a change since the last ``wait``. Return False if ``timeout_s`` seconds pass without one."""
         if not self.moved:
             loop = asyncio.get_running_loop()
             self._future = loop.create_future()

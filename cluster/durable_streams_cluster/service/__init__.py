@@ -1,4 +1,4 @@
-"""The stream service of a node: ``api.interface.Streams`` implemented on the local replica.
+"""The stream service of a node: ``api.interface.StreamService`` implemented on the local replica.
 
 - ``local``: the service. Reads use the committed state, and writes are proposed to the Raft group.
 - ``expiry``: TTLs and expiry dates, which only the leader evaluates.
@@ -10,6 +10,6 @@
 - ``scan``: incremental scans over many streams, or over one large stream.
 - ``background``: the runner of periodic and long-running tasks.
 
-This package may import ``driver`` and the packages before it. It reaches Raft only through ``GroupHandle``. It knows
+This package may import ``driver`` and the packages below it. It reaches Raft only through ``GroupHandle``. It knows
 neither HTTP nor gRPC, and features extend it only through injected append validators and tasks.
 """

@@ -1,4 +1,4 @@
-"""Chores on a timer: those of any node from its start, and those of a leader once it leads."""
+"""Periodic background tasks. Some run on every node, and others only on the leader."""
 
 import asyncio
 import logging
@@ -18,15 +18,15 @@ log = logging.getLogger(__name__)
 
 INTERVAL_S = 1.0
 BEHIND_S = 5.0
-"""Every so often a node that follows asks whether it has what is new; and it has so long to get it."""
+"""Seconds between a follower's checks for replication lag, and also the timeout of each check."""
 PER_ROUND = 500
-"""Streams looked at in one round of each index: a burst of deadlines never crowds out appends."""
+"""Maximum entries per expiry index in one round, so that a burst of expirations cannot starve appends."""
 
 Task = Callable[[], Coroutine[Any, Any, None]]
 
 
 class Jobs:
-    """Ends streams whose time is up: what nobody reads leaves the disk."""
+    """The runner of a node's background tasks, including the expiry of streams that no client accesses."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Jobs:
         self._after: dict[bool, Due | None] = {False: None, True: None}
 
     async def run(self) -> None:
-        """For ever, until cancelled; from the start of the driver, also while nothing is served yet."""
+        """Run all tasks until cancelled. This starts with the driver, before the node serves requests."""
         await asyncio.gather(
             self._cut_off(),
             self._behind(),
@@ -65,9 +65,10 @@ class Jobs:
                 self._end_live_reads()
 
     async def _behind(self) -> None:
-        """End the live reads while this node is led, and yet has nothing new to show: others have.
+        """End live reads while this follower has a leader but cannot catch up with it.
 
-        Its readers would hear nothing for as long as its disk has no room, say.
+        Otherwise its readers would receive nothing while other nodes have new data, for example for as long as its disk
+        is full.
         """
         while True:
             await asyncio.sleep(BEHIND_S)
@@ -84,21 +85,21 @@ class Jobs:
         while True:
             await asyncio.sleep(INTERVAL_S)
             if not self._group.is_active_leader:
-                continue  # The leader does it.
+                continue
             try:
                 await chore()
             except StorageError as error:
                 self._group.fail(error)
             except ClusterError as error:
-                log.info("%s waits: %s", chore.__name__, error)
+                log.info("background task postponed", extra={"fields": {"task": chore.__name__, "error": str(error)}})
 
     async def expire(self) -> None:
-        """Look at the streams that are due in either index, and wait until all are settled."""
+        """Process one round of due entries from both expiry indexes, and wait for the resulting proposals."""
         self._streams.lifetimes.tidy()
         few = Few()
         for wall, until_ms in ((False, self._group.cluster_time_ms()), (True, self._group.wall_ms())):
-            # A round begins where the last one stopped: entries that wait (read since they were written, or given time
-            # by a leader that just began) never keep it from those behind them.
+            # Resume where the previous round stopped. Some due entries cannot expire yet, because the stream was read
+            # recently or a new leader granted a grace period. They must not block the entries after them.
             entries = self._group.view.due(wall=wall, until_ms=until_ms, limit=PER_ROUND, after=self._after[wall])
             self._after[wall] = entries[-1] if len(entries) == PER_ROUND else None
             for entry in entries:
@@ -106,7 +107,7 @@ class Jobs:
         await few.settled()
 
     def _settle(self, entry: Due) -> Answer | None:
-        """End the stream, or move its entry to the deadline it has now; None when neither is possible yet."""
+        """Propose to expire the stream or to reschedule its index entry. Return None if neither applies."""
         ended = self._streams.lifetimes.expire_if_due(entry.path)
         if ended is not None:
             return ended

@@ -1,7 +1,8 @@
-"""Streams that end: whose time is up, and whom a read gives more; on the leader, and asked of it by the others.
+"""Stream expiry and TTL renewal on reads.
 
-Only the leader decides. It knows which reads began a window anew since that was last recorded, and its clock is the
-cluster's. Every node asks before it shows a stream that has a deadline (DESIGN: Time).
+Only the leader decides that a stream has expired. It alone knows the reads that renewed a TTL since the last replicated
+``Touch``, and its clock defines cluster time. Every other node therefore consults the leader before it serves a stream
+that has a deadline (DESIGN: Time).
 """
 
 import asyncio
@@ -28,17 +29,17 @@ log = logging.getLogger(__name__)
 Found = tuple[StreamRef, StreamMeta] | NotFound | SoftDeleted
 
 NEVER = -1
-"""No stream was touched then: what should end its window does nothing."""
+"""A ``touched_at`` value that matches no stream, which makes an ``Expire`` command a no-op for a TTL."""
 TOGETHER = 100
-"""Streams that are settled at a time for another node."""
+"""Number of streams that the leader expires or renews concurrently for a follower's read."""
 TRIES, AGAIN_S = 50, 0.05
-"""A store that takes no write is mostly ready again in a moment."""
+"""Attempts, and seconds between them, while the node is overloaded. A write stall usually ends quickly."""
 SETTLING_MS = 2_000
-"""A new leader expires nothing for this long (DESIGN: Time)."""
+"""Milliseconds during which a new leader expires no stream that was touched before its term (DESIGN: Time)."""
 
 
 class Lifetimes:
-    """See the module. Implements ``LeaderHooks``."""
+    """Stream lookup that applies expiry and TTL renewal. Implements ``LeaderHooks``."""
 
     def __init__(self, group: GroupHandle, policies: Policies) -> None:
         self._group = group
@@ -46,14 +47,18 @@ class Lifetimes:
         self._view = self._group.view
         self.needs_cluster_time = policies.ages or bool(policies.compacted)
         self._renewed: dict[StreamRef, int] = {}
-        """Reads of streams with a TTL since their last recorded touch: cluster time (ms). Only the leader's memory."""
+        """Cluster time (ms) of each stream's latest read since its last ``Touch``. Held only in the leader's memory."""
         self._doubted = False
-        """Its clock was, when a stream with a date was last looked at: said once."""
+        """Whether the last check found clock skew. Used to log the warning only once."""
 
     # -------------------------------------------------------------------------------------------------------- writes
 
     def prepare(self, command: Command) -> tuple[Command, ...]:
-        """What the leader puts into the log for a command: the log keeps the order, so it finds what is over gone."""
+        """Return the commands that the leader appends to the log for ``command``.
+
+        An ``Expire`` goes first for each expired stream that the command refers to, so that the command finds the
+        stream deleted.
+        """
         match command:
             case Create(path=path):
                 over = self._over(path)
@@ -66,7 +71,7 @@ class Lifetimes:
             case Append(path=path) | Delete(path=path):
                 return (*self._over(path), command)
             case Expire(path=path):
-                # Of a leader that was, perhaps, which did not know what was read since then: it is decided here.
+                # The command may come from a former leader that did not know of later reads, so decide again.
                 return self._over(path) or (replace(command, touched_at=NEVER),)
             case _:
                 return (command,)
@@ -83,11 +88,15 @@ class Lifetimes:
         return Expire(path, ref.id, meta.touched_at)
 
     def forget(self, ref: StreamRef) -> None:
-        """The stream is gone."""
+        """Discard the in-memory renewal of a deleted stream."""
         self._renewed.pop(ref, None)
 
     def tidy(self) -> None:
-        """Forget streams that other nodes deleted, looking at some in turn; raises ``StorageError``."""
+        """Discard renewals of streams that were deleted through other nodes, checking one batch per call.
+
+        Raises:
+            StorageError: The store cannot be read.
+        """
         for ref in list(islice(self._renewed, PER_ROUND)):
             renewed_at = self._renewed.pop(ref)
             if self._view.meta(ref) is not None:
@@ -96,15 +105,15 @@ class Lifetimes:
     # --------------------------------------------------------------------------------------------------------- reads
 
     async def living(self, path: str, *, renews: bool = False) -> Found:
-        """The stream at ``path``, as new as anything that anybody was told before the call.
+        """Look up the stream at ``path`` linearizably, expiring it first if it is due.
 
         Args:
-            path: where it is.
-            renews: whether its sliding window, if it has one, begins anew.
+            path: The stream's path.
+            renew: Whether to restart the stream's TTL, if it has one.
 
         Raises:
-            Unavailable: no leader answers.
-            StorageError: the store cannot be read.
+            Unavailable: No leader is reachable.
+            StorageError: The store cannot be read.
         """
         if self._group.is_sole_voter:
             self.check_leads()
@@ -115,17 +124,17 @@ class Lifetimes:
                 await self._settle(path, renews=renews)
             await self._group.read_barrier(path if asked else None, renews=renews)
             if self._deadline(path) and (not asked or leads_soon or self._leader != led):
-                # It came with what was waited for; or there is another leader, or this node is one since, that was not
-                # asked.
+                # The current leader has not checked this stream's deadline: the stream appeared during the read
+                # barrier, or leadership changed, or this node was not yet an active leader.
                 return await self.living(path, renews=renews)
         elif asked:
             await self._settle(path, renews=renews)
         return self.here(path)
 
     def living_now(self, path: str) -> Found | None:
-        """The same, if nobody need be asked: of a stream without a deadline, in a group of one; else None.
+        """Return the result of ``living`` if it needs no wait, otherwise None.
 
-        Raises as ``living``.
+        No wait is needed for a stream without a deadline in a single-voter group. Raises the same errors as ``living``.
         """
         if not self._group.is_sole_voter or self._deadline(path):
             return None
@@ -137,7 +146,7 @@ class Lifetimes:
         return self._group.term, self._group.leader
 
     def here(self, path: str) -> Found:
-        """The stream at ``path``, as this node shows it; raises ``StorageError``."""
+        """Look up the stream at ``path`` in the local state, which may be stale. May raise ``StorageError``."""
         ref = self._view.find(path)
         meta = self._view.meta(ref) if ref is not None else None
         if ref is None or meta is None:
@@ -145,7 +154,7 @@ class Lifetimes:
         return SoftDeleted() if meta.deleted else (ref, meta)
 
     def check_leads(self) -> None:
-        """Raise ``Unavailable`` unless this node leads, and so a group of one is as new as can be."""
+        """Raise ``Unavailable`` unless this node is the active leader. A sole voter then needs no read barrier."""
         if self._group.has_failed:
             raise Unavailable("this node has failed and is stopping")
         if not self._group.is_active_leader:
@@ -157,7 +166,7 @@ class Lifetimes:
         return meta is not None and (meta.ttl_s is not None or meta.expires_at_ms is not None)
 
     async def _settle(self, path: str, *, renews: bool) -> None:
-        """On the leader: end the stream if its time is up; else give it more, if it is read."""
+        """On the leader, expire the stream if it is due. Otherwise renew its TTL if ``renew`` is set."""
         while True:
             ended = self.expire_if_due(path)
             if ended is not None:
@@ -168,10 +177,10 @@ class Lifetimes:
                 return
             if not await self._renew(path, ref, meta):
                 return
-            renews = False  # But it took a wait: the stream may be another one, or over.
+            renews = False  # Check again: the stream may have expired or been replaced during the wait.
 
     def expire_if_due(self, path: str) -> Answer | None:
-        """Propose the end of the stream at ``path`` when its time is up; None when it is not."""
+        """Propose to expire the stream at ``path`` if it is due. Return None if it is not."""
         try:
             over = self._over(path)
         except StorageError as error:
@@ -180,18 +189,18 @@ class Lifetimes:
         return self._group.propose(over[0], COMMAND_BYTES) if over else None
 
     def _doubts_clock(self) -> bool:
-        """Whether this node is alone with its wall clock: then no stream ends by its date (DESIGN: Time)."""
+        """Return whether other nodes contradict this wall clock, which suspends expiry by date (DESIGN: Time)."""
         doubts = self._group.has_clock_skew()
         if doubts and not self._doubted:
             log.warning(
-                "the clocks of other nodes show another time than this one's: while it leads, no stream ends at its "
-                "Stream-Expires-At. Next step: check the machine's time service."
+                "wall clock differs from other nodes; Stream-Expires-At is not enforced while this node is the leader",
+                extra={"fields": {"hint": "check the host's time synchronization"}},
             )
         self._doubted = doubts
         return doubts
 
     def is_due(self, ref: StreamRef, meta: StreamMeta) -> bool:
-        """Whether its time is up, as far as this node knows."""
+        """Return whether the stream has expired, according to the reads that this node knows of."""
         if meta.ttl_s is None and meta.expires_at_ms is None:
             return False
         cluster_ms = self._group.cluster_time_ms()
@@ -203,10 +212,10 @@ class Lifetimes:
         return expiry.due(meta, touched_at, cluster_ms, wall_ms, slack=max(touched_at, meta.touched_at) < led_since)
 
     async def _renew(self, path: str, ref: StreamRef, meta: StreamMeta) -> bool:
-        """Reading restarts the window. A touch is recorded (replicated) once the recorded one is a tenth of it old.
+        """Restart the stream's TTL. Replicate a ``Touch`` only if the last one is at least a tenth of the TTL old.
 
         Returns:
-            Whether that took a wait.
+            Whether the call waited for a commit.
         """
         cluster_ms = self._group.cluster_time_ms()
         if cluster_ms - meta.touched_at < expiry.coalesce_ms(meta):
@@ -215,18 +224,19 @@ class Lifetimes:
         try:
             touched = self._group.propose(Touch(path, ref.id), COMMAND_BYTES)
         except Overloaded:
-            self._renewed[ref] = cluster_ms  # recorded by a later read; what is stored is still read meanwhile
+            self._renewed[ref] = cluster_ms  # Serve the read anyway. A later read replicates the renewal.
             return False
         await touched
-        # Only now: had it failed, earlier reads would have lost their renewal with it.
+        # Discard the in-memory renewal only after the commit, or a failed Touch would lose earlier reads' renewals.
         if self._renewed.get(ref, 0) <= cluster_ms:
             self._renewed.pop(ref, None)
         return True
 
-    # ------------------------------------------------------------------------------------------------- for other nodes
+    # ------------------------------------------------------------------------------------------------ follower reads
 
     async def _settle_all(self, paths: Sequence[str], *, renews: bool) -> None:
-        for first in range(0, len(paths), TOGETHER):  # One after the other, each would wait for a commit of its own.
+        # Run each batch concurrently, so that its streams share a commit instead of waiting for one each.
+        for first in range(0, len(paths), TOGETHER):
             settling = (self._settle(path, renews=renews) for path in paths[first : first + TOGETHER])
             for ended in await asyncio.gather(*settling, return_exceptions=True):
                 if ended is not None:
@@ -238,10 +248,11 @@ class Lifetimes:
             try:
                 await self._settle_all(seen, renews=False)
                 await self._settle_all(renewed, renews=True)
-            except Overloaded:  # Others share the question, and would be asked about again much later.
+            # Retry here: other reads share this request, and the follower would resend it much later.
+            except Overloaded:
                 await asyncio.sleep(AGAIN_S)
             except ClusterError:
-                return False  # The asker comes back, to this leader or to the next.
+                return False  # The follower retries, with this leader or the next.
             else:
                 return True
         return False

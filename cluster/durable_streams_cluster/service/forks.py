@@ -1,8 +1,9 @@
-"""Where a fork begins within an append: looked for by the node that is asked, not by all that apply the command.
+"""Resolution of fork points that lie inside an append, before the fork is proposed.
 
-Up to half a second it may take, and a thousand such commands share an entry of the log: every replica would stand still
-at the same time. What is found cannot change, for an append never does. Meanwhile others go on; only what is asked of
-the new stream waits behind its creation.
+Finding such a point can take up to half a second, and a thousand commands can share one log entry. If the state machine
+searched for them, all replicas would stall at the same time. The node that receives the request searches instead, which
+is safe because appends are immutable. Other requests proceed during the search; only writes to the new stream queue up
+until it is proposed.
 """
 
 import asyncio
@@ -20,43 +21,46 @@ from durable_streams_cluster.streams import forks, read
 from durable_streams_cluster.streams.commands import Append, Branch, Create, Delete, Fork
 
 MOST_WAITING = 100
-"""Forks that wait for their turn to be looked at."""
+"""Maximum number of forks that wait to be resolved."""
 MOST_BEHIND = 1_000
-"""What is asked of one new stream meanwhile."""
+"""Maximum number of writes queued for one such fork."""
 
 Asked = Create | Append | Delete
 
 
 class Waits(NamedTuple):
-    """A command that waits."""
+    """A write that waits for a fork point to be resolved."""
 
     command: Asked
     propose: Callable[[Asked], Answer]
     size: int
-    """Bytes it holds: they count as what is proposed does."""
+    """Bytes of memory held. They count against the same admission limit as proposals."""
     since_s: float
     answer: Answer
 
 
 class Forking:
-    """Of one node."""
+    """The resolver of fork points, with a queue of pending writes for each new fork."""
 
     def __init__(self, group: GroupHandle, lifetimes: Lifetimes, timeout_s: float) -> None:
-        """``timeout_s``: nothing waits for longer before it is proposed."""
+        """Create the resolver. A write that waits longer than ``timeout_s`` fails without being proposed."""
         self._group = group
         self._timeout_s = timeout_s
         self._lifetimes = lifetimes
         self._turn = asyncio.Semaphore(1)
         self._tasks: set[asyncio.Task[None]] = set()
         self.waiting: dict[str, deque[Waits]] = {}
-        """By path, in order."""
+        """Queued writes by path, in arrival order."""
 
     def begin(self, command: Asked, size: int, propose: Callable[[Asked], Answer]) -> Answer | None:
-        """Let a command wait, if it is such a fork or comes behind one at its path; None: nothing is in its way.
+        """Take over a write if it is a fork inside an append, or if such a fork is pending at its path.
+
+        Returns:
+            The write's future, or None if the caller should propose the write itself.
 
         Raises:
-            Overloaded: too many others wait.
-            StorageFull, StorageError: see ``Admission.admit``.
+            Overloaded: Too many writes are queued.
+            StorageFull, StorageError: See ``Admission.admit``.
         """
         queue = self.waiting.get(command.path)
         if queue is None:
@@ -66,9 +70,9 @@ class Forking:
             if known is not None:
                 return propose(known)
             if len(self.waiting) >= MOST_WAITING:
-                raise Overloaded("too many forks within appends are asked for; nothing was made")
+                raise Overloaded("too many forks with a sub-offset are pending; nothing was created")
         elif len(queue) >= MOST_BEHIND:
-            raise Overloaded("too much waits for this stream to be made; nothing was stored")
+            raise Overloaded("too many writes are waiting for this fork to be created; nothing was stored")
         self._group.reserve(command, size)
         waits = Waits(command, propose, size, asyncio.get_running_loop().time(), Answer())
         if queue is None:
@@ -88,7 +92,7 @@ class Forking:
                     command = await self._placed(command, since_s)
                     self._check_time(since_s)
                 finally:
-                    self._group.release(size)  # What is proposed is counted anew.
+                    self._group.release(size)  # Proposing reserves the bytes again.
                 propose(command).then(answer.tell)
             except StorageError as error:
                 self._group.fail(error)
@@ -98,9 +102,10 @@ class Forking:
         del self.waiting[path]
 
     def _as_there(self, command: Asked) -> Create | None:
-        """The command with the place where the fork begins that is there already, if it is asked for once more.
+        """If the command repeats the creation of an existing fork, return it with that fork's resolved point.
 
-        It is only compared then. But it may be deleted at this moment: so the place must not be missing.
+        The state machine normally just compares such a command with the existing fork. It still needs the point,
+        because the fork may be deleted before the command is applied.
         """
         view = self._group.view
         ref, fork = view.find(command.path), self._place_of(command)
@@ -114,24 +119,28 @@ class Forking:
         return replace(command, branch=branch) if isinstance(command, Create) else None
 
     def _place_of(self, command: Asked) -> Fork | None:
-        """Where it begins, if that is within an append."""
+        """Return the command's fork parameters if the fork point lies inside an append, otherwise None."""
         fork = command.fork if isinstance(command, Create) else None
         within = fork is not None and fork.offset is not None and fork.sub_offset > 0
         return fork if within else None
 
     def _check_time(self, since_s: float) -> None:
         if asyncio.get_running_loop().time() - since_s > self._timeout_s:
-            raise Unavailable("forks within appends took too long; nothing was stored")
+            raise Unavailable("timed out waiting for a fork sub-offset to be resolved; nothing was stored")
 
     async def _placed(self, command: Asked, since_s: float) -> Asked:
-        """The command with what was found; as it is, if it is no such fork, or what is wrong is soon told."""
+        """Return the command with its resolved fork point.
+
+        Return it unchanged if it needs no resolution, or if the state machine can reject it cheaply.
+        """
         fork = self._place_of(command)
         if fork is None:
             return command
         await self._lifetimes.living(fork.source)
         async with self._turn:
             self._check_time(since_s)
-            found = self._lifetimes.here(fork.source)  # Not as it was before the wait: it may have been trimmed.
+            # Look it up again: the source may have been trimmed during the wait.
+            found = self._lifetimes.here(fork.source)
             if not isinstance(found, tuple):
                 return command
             view, (ref, source) = self._group.view, found

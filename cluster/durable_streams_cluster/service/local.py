@@ -1,4 +1,7 @@
-"""``api.Streams`` served here: expiry before everything, reads from the committed state, writes through the driver."""
+"""The stream service on the local replica.
+
+Every operation applies expiry first. Reads use the committed state, and writes are proposed through the driver.
+"""
 
 import asyncio
 from collections.abc import Callable, Generator, Sequence
@@ -24,21 +27,21 @@ from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.streams.view import Record, fitting
 
 BEHIND_RESERVED = f"{RESERVED}\U0010ffff"
-"""Where a list goes on that is not of what gateways keep."""
+"""A path that sorts after all internal streams. A listing resumes here to skip them."""
 
 PAGE_CACHE_BYTES = 16 * MIB
 
 LIST_SLICE = 100
-"""Streams of a list that are looked at before the loop gets its turn."""
+"""Number of streams that a listing examines before it yields to the event loop."""
 
 SLICE_RECORDS = 250
-"""A page of many small appends is read in slices of some two milliseconds; the loop turns in between."""
+"""Records read between yields to the event loop while a page is built; about two milliseconds of work."""
 
 FIRST_RECORDS = 64
-"""Read at once, before it is known whether the page is a small one: whoever waits for its turn holds so many."""
+"""Records read before the first yield. This bounds the memory of a page that waits for a builder slot."""
 
 MAKERS = 2
-"""Pages that are read in slices at a time: with more, each turn of the loop would hold a slice of every one of them."""
+"""Maximum pages built incrementally at once. Each adds one slice of work to every event loop iteration."""
 
 AppendValidator = Callable[[Create | Append, Policy], None]
 """A check of a write against its stream's prefix policy. It raises ``BadRequest`` to reject the write.
@@ -48,7 +51,7 @@ Validators run only for writes with a body, and only if the node has prefix poli
 
 
 class LocalStreams:
-    """See ``api.Streams``."""
+    """The ``StreamService`` of a node that holds a replica."""
 
     def __init__(
         self,
@@ -76,18 +79,18 @@ class LocalStreams:
     # ------------------------------------------------------------------------------------------------------- writes
 
     def create(self, command: Create) -> Answer:
-        """See ``api.Streams``."""
+        """Create a stream, or confirm that it exists with the same configuration."""
         return self._begin(command)
 
     def append(self, command: Append) -> Answer:
-        """See ``api.Streams``."""
+        """Append to a stream, close it, or both."""
         outcome = self._begin(command)
         if self.retention.applies:
             outcome.then(lambda _: self.retention.grew(command.path))
         return outcome
 
     def _begin(self, command: Create | Append | Delete) -> Answer:
-        """Raises BadRequest: a policy does not want it."""
+        """Propose a write or queue it after a pending fork. Raise ``BadRequest`` if a prefix policy rejects it."""
         if type(command) is Create or self._forking.waiting:
             try:
                 waits = self._forking.begin(command, _held(command), self._propose)
@@ -113,7 +116,7 @@ class LocalStreams:
             raise self._failed(error) from error
 
     def delete(self, command: Delete) -> Answer:
-        """See ``api.Streams``."""
+        """Delete a stream."""
         ref = self._view.find(command.path)
         outcome = self._begin(command)
         if ref is not None:
@@ -123,7 +126,7 @@ class LocalStreams:
     # -------------------------------------------------------------------------------------------------------- reads
 
     async def head(self, path: str) -> Described | NotFound | SoftDeleted:
-        """See ``api.Streams``."""
+        """Return a stream's metadata without renewing its TTL."""
         try:
             found = await self.lifetimes.living(path)
         except StorageError as error:
@@ -131,7 +134,7 @@ class LocalStreams:
         return _described(found[1]) if isinstance(found, tuple) else found
 
     async def list_streams(self, prefix: str, after: str, limit: int) -> list[Described]:
-        """See ``api.Streams``."""
+        """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         try:
             return await self._list(prefix, after, limit)
         except StorageError as error:
@@ -156,7 +159,7 @@ class LocalStreams:
                 meta = self._view.meta(ref) if ref is not None else None
                 if ref is None or meta is None or meta.deleted:
                     continue
-                # Only the leader knows of reads that gave a stream more time: elsewhere the log says what is over.
+                # Only the leader knows of recent TTL renewals. Other nodes list a stream until its expiry is applied.
                 if not (self._group.is_leader and self.lifetimes.is_due(ref, meta)):
                     found.append(_described(meta))
             if not paths:
@@ -168,7 +171,7 @@ class LocalStreams:
     async def read(
         self, path: str, at: Offset | From, max_bytes: int | None = None, *, fresh: bool = True
     ) -> Page | ReadRejected:
-        """See ``api.Streams``."""
+        """Read up to one page of complete appends, starting at ``at``."""
         if self._group.has_failed:
             raise Unavailable("this node has failed and is stopping")
         try:
@@ -179,7 +182,7 @@ class LocalStreams:
             raise self._failed(error) from error
 
     def read_now(self, path: str, at: Offset | From, max_bytes: int | None = None) -> Page | ReadRejected | None:
-        """See ``api.Streams``."""
+        """Return the result of a linearizable ``read`` if it is available without waiting, otherwise None."""
         try:
             found = self.lifetimes.living_now(path)
             if found is None:
@@ -190,12 +193,12 @@ class LocalStreams:
         return None if isinstance(page, asyncio.Future) else page
 
     def _failed(self, error: StorageError) -> Unavailable:
-        """A store that cannot be read is as bad as one that cannot be written: the process ends."""
+        """Stop the node and return the error for the client. A failed read is as fatal as a failed write."""
         self._group.fail(error)
         return Unavailable("this node has failed and is stopping")
 
     def _here(self, found: Found, at: Offset | From, max_bytes: int) -> "Page | ReadRejected | asyncio.Future[Page]":
-        """What is asked for; if it is large, when it is made."""
+        """Read from the local state. Return a future if the page is too large to build without yielding."""
         if not isinstance(found, tuple):
             return found
         ref, meta = found
@@ -213,11 +216,11 @@ class LocalStreams:
         return self._page(ref, meta, start, max_bytes)
 
     def watch(self, path: str) -> PathWatch:
-        """See ``api.Streams``."""
+        """Return a watch on the stream at ``path``."""
         return PathWatch(self._group.notifier, path)
 
     def _page(self, ref: StreamRef, meta: StreamMeta, start: Offset, max_bytes: int) -> "Page | asyncio.Future[Page]":
-        """The page from ``start`` on: kept from before, made now, or being made for somebody else."""
+        """Return the page at ``start`` from the cache or build it. Concurrent readers share one build."""
         key = (ref, meta.base_number, start.position, meta.tail, meta.closed, max_bytes)
         page = self._pages.get(key)
         if page is not None:
@@ -227,7 +230,7 @@ class LocalStreams:
             slices = self._make_page(ref, meta, start, max_bytes)
             try:
                 next(slices)
-            except StopIteration as made:  # the usual case: small enough to be made at once
+            except StopIteration as made:  # The common case: the page fits into the first slice.
                 fresh: Page = made.value
                 self._pages.put(key, fresh)
                 return fresh
@@ -254,9 +257,10 @@ class LocalStreams:
         records: list[Record] = []
         end = start.position
         after_cr = False
-        compacted = read.compacted(self._view, ref, meta)  # asked now, as is the next
+        compacted = read.compacted(self._view, ref, meta)  # Query the view before the first yield.
         for record in fitting(read.records(self._view, ref, meta, start.position), max_bytes):
-            if not records and record.body[:1] == b"\n":  # asked now: after a pause the stream may be gone
+            # Also before the first yield: the stream may be deleted afterwards.
+            if not records and record.body[:1] == b"\n":
                 after_cr = self._follows_cr(ref, meta, start)
             records.append(record)
             end = record.end
@@ -275,19 +279,19 @@ class LocalStreams:
         return page
 
     def _follows_cr(self, ref: StreamRef, meta: StreamMeta, at: Offset) -> bool:
-        """Whether the append that ends at ``at``, of a stream of text, ends with a carriage return."""
+        """Return whether this is a text stream whose byte before ``at`` is a carriage return."""
         if at.position <= meta.head or not media_type(meta.content_type).startswith("text/"):
             return False
         return next(read.records(self._view, ref, meta, at.position - 1)).body[:1] == b"\r"
 
 
 def _held(command: Create | Append | Delete) -> int:
-    """Bytes of memory."""
+    """Return the memory that a command holds, in bytes."""
     return COMMAND_BYTES + (0 if isinstance(command, Delete) else len(command.body))
 
 
 def _seen(made: asyncio.Future[Page]) -> None:
-    """Perhaps nobody waits for it: ``read_now`` does not."""
+    """Mark the build's exception as retrieved, because a build started by ``read_now`` may never be awaited."""
     if not made.cancelled():
         made.exception()
 

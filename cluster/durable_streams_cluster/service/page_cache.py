@@ -1,4 +1,4 @@
-"""Pages of bytes that many readers ask for: made once, kept while they fit."""
+"""A size-bounded cache of pages that many readers request."""
 
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.streams.metadata import StreamRef
@@ -7,7 +7,11 @@ PageKey = tuple[StreamRef, int, int, int, bool, int]
 
 
 class PageCache:
-    """The newest pages by (stream, base, start, tail, closed, size), bounded in bytes. A key never means two pages."""
+    """A FIFO cache of pages, bounded in bytes.
+
+    The key is (stream, compacted prefix ID, start, tail, closed, page size). It determines the page's content, so
+    entries never need to be invalidated.
+    """
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
@@ -15,13 +19,13 @@ class PageCache:
         self._pages: dict[PageKey, tuple[Page, int]] = {}
 
     def get(self, key: PageKey) -> Page | None:
-        """A page made earlier."""
+        """Return the cached page, or None."""
         found = self._pages.get(key)
         return found[0] if found is not None else None
 
     def put(self, key: PageKey, page: Page) -> None:
-        """Keep a page; the oldest give way. What is larger than half of the bound is not kept."""
-        # The encoded forms (SSE, base64) of a page weigh up to about twice its bytes more.
+        """Cache a page, evicting the oldest ones. Skip a page that would take more than half of the cache."""
+        # The encoded forms of a page (SSE, base64) add up to about twice its size.
         weight = 3 * page.size + 512
         if weight > self._max_bytes // 2:
             return

@@ -1,4 +1,4 @@
-"""The beginning of a stream is written down anew, part by part (``streams.compaction``)."""
+"""Replacement of a stream's prefix with compacted records, proposed in parts (``streams.compaction``)."""
 
 import asyncio
 import contextlib
@@ -14,15 +14,15 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
 PART_BYTES = 256 * KIB
 PART_APPENDS = 2_000
-"""One command holds so much, or one append that is larger: what it does holds up the loop."""
+"""Limits for one ``Compact`` command, which blocks the event loop while it is applied. A larger append goes alone."""
 PAUSE_S = 0.05
-"""Between two parts of what is large: whoever writes elsewhere has the disk meanwhile."""
+"""Seconds between the parts of a large rewrite, which leaves disk bandwidth for other writers."""
 TRIES = 60
-"""Seconds that a part is offered to a node that is busy."""
+"""Attempts to propose a part while the node is overloaded, one per second."""
 
 
 class Beginnings:
-    """Of the streams that a node leads."""
+    """The leader's writer of compacted prefixes."""
 
     def __init__(self, group: GroupHandle) -> None:
         self._group = group
@@ -38,9 +38,15 @@ class Beginnings:
         stored_ms: int,
         head: int = 0,
     ) -> int:
-        """Put ``kept`` in the place of all up to there; how many bytes it is. The rest is as of ``Compact``.
+        """Replace the stream's records up to position ``upto`` with ``records``.
 
-        Raises Changed, ClusterError: nothing came of it.
+        ``upto``, ``stored_ms`` and ``head`` have the same meaning as in ``Compact``.
+
+        Returns:
+            The size of the new prefix in bytes.
+
+        Raises:
+            Changed, ClusterError: The rewrite did not complete.
         """
         draft = size = 0
         part: list[Kept] = []
@@ -54,22 +60,22 @@ class Beginnings:
         await self._propose(ref, Compact(path, ref.id, draft, tuple(part), upto, stored_ms, head, base), size)
         now = self._view.meta(ref)
         if now is None or now.base is None or now.base.upto != upto:
-            raise Changed("it has forks now")
+            raise Changed("stream was forked or modified during the rewrite")
         return now.base.size
 
     def give_up(self, path: str, ref: StreamRef) -> None:
-        """Take back what was written down so far."""
+        """Propose to discard the stream's unfinished draft, if it has one."""
         meta = self._view.meta(ref)
         if meta is not None and meta.draft is not None and self._group.is_active_leader:
             base = meta.base_number
-            with contextlib.suppress(ClusterError):  # Whoever begins anew does it.
+            with contextlib.suppress(ClusterError):  # On failure, the next rewrite discards the draft.
                 self._group.propose(Compact(path, ref.id, meta.draft.number, (), -1, base=base), COMMAND_BYTES)
 
     async def _propose(self, ref: StreamRef, command: Compact, size: int) -> int:
-        """Propose a part, and return the number of the draft that it is of."""
+        """Propose one part, and return the ID of the draft that it belongs to."""
         for _ in range(TRIES):
             if not self._group.is_active_leader:
-                raise Changed("this node leads no more")
+                raise Changed("this node is no longer the leader")
             try:
                 proposed = self._group.propose(command, size + COMMAND_BYTES)
             except Overloaded:
@@ -79,16 +85,17 @@ class Beginnings:
             now = self._view.meta(ref)
             draft = now.draft.number if now is not None and now.draft is not None else 0
             if not command.upto and (not draft or command.draft not in (0, draft)):
-                raise Changed("another leader did something to it")
+                raise Changed("another leader replaced or discarded the draft")
             return draft
-        raise Changed("this node is busy")
+        raise Changed("this node is overloaded")
 
 
 async def at_the_end(parts: Sequence[bytes], begins: int, end: int, joint: bytes = b"") -> AsyncIterator[Kept]:
-    """What takes the place of all up to ``end``, where the last append was that is left out; it began at ``begins``.
+    """Yield ``parts`` as records that end inside the last replaced append, which spans ``start`` to ``end``.
 
-    The parts end where that did, one byte after the other: whoever stands before that reads all of them, and nobody
-    stands within it. So they can be no more than it has bytes.
+    The records end at consecutive byte positions, the last one at ``end``. No reader's offset lies inside that append,
+    so a reader at any earlier offset receives all of them. There can be at most one record per byte of the append; if
+    there are more parts, they are joined with ``separator``.
     """
     count = len(parts)
     places = min(count, end - begins)

@@ -1,7 +1,7 @@
-"""What those who make streams may keep in them, where that is bounded (``auth.rate_limit.Bounds``).
+"""Per-owner quotas on the number of streams and on stored bytes (limits are set in ``auth.rate_limit``).
 
-Looked at where a request comes in, by what is known there, and with what came in there before and is not stored yet.
-What comes in at other nodes at the same moment is not seen: an owner may come a little above.
+The node that receives a write checks it against the local usage and its own in-flight writes. It does not see
+concurrent writes on other nodes, so an owner can exceed a quota slightly.
 """
 
 from collections.abc import Callable
@@ -16,24 +16,24 @@ from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.usage import NOTHING, Account
 
 WAIT_S = 60
-"""Room comes by deletion, trimming and expiry."""
+"""Retry delay in seconds for an exceeded quota. Only deletion, trimming and expiry free up quota."""
 
 
 class Quotas:
-    """Of one node."""
+    """The quota enforcer of a node."""
 
     def __init__(self, view: StreamReader, guard: Guard) -> None:
         self._view = view
         self._guard = guard
         self._under_way: dict[str, Account] = {}
-        """What was proposed here for each owner and is not answered."""
+        """Usage by owner of the writes that this node has proposed and that have no result yet."""
 
     def propose(self, command: Create | Append, propose: Callable[[], Answer]) -> Answer:
-        """Do it, unless it is more than the owner of the stream may keep.
+        """Call ``propose`` unless the command would exceed a quota of the stream's owner.
 
         Raises:
-            Overloaded: it is; or as of ``propose``.
-            StorageError: the store is broken.
+            Overloaded: The command would exceed a quota, or ``propose`` raised this error.
+            StorageError: The store cannot be read.
         """
         owner = self._owner(command) if self._guard.bounds_storage else None
         if owner is None:
@@ -42,9 +42,9 @@ class Quotas:
         if only_asks(self._view, command):
             return propose()
         if why := self._why_not(owner, stored, adds):
-            raise Overloaded(f"{why}: delete some; nothing was stored", WAIT_S)
+            raise Overloaded(f"{why}; delete streams to free up quota; nothing was stored", WAIT_S)
         if self._why_not(owner, stored + self._under_way.get(owner, NOTHING), adds):
-            raise Overloaded("this may be more than you may keep, once what is under way is stored: try again", 1)
+            raise Overloaded("this write and those in flight may exceed the owner's quota; retry later", 1)
         answer = propose()
         self._under_way[owner] = self._under_way.get(owner, NOTHING) + adds
         answer.then(lambda _: self._done(owner, adds))
@@ -56,7 +56,11 @@ class Quotas:
             del self._under_way[owner]
 
     def _owner(self, command: Create | Append) -> str | None:
-        """On whose account it goes. What a gateway keeps goes on to its end: it was asked about when that was begun."""
+        """Return the owner to charge, or None if the command is exempt.
+
+        Appends to internal streams are exempt, so that they can run to completion. Their quota was checked when the
+        stream was created.
+        """
         if isinstance(command, Create):
             return command.owner
         if not command.body or command.path.startswith(RESERVED):
@@ -66,11 +70,13 @@ class Quotas:
         return meta.owner if meta is not None else None
 
     def _why_not(self, owner: str, account: Account, adds: Account) -> str:
-        """Empty: it may be done. Who has no room left may not make an empty stream either."""
+        """Describe the quota that ``delta`` would exceed, or return an empty string.
+
+        An owner at the byte quota cannot create an empty stream either.
+        """
         bounds = self._guard.bounds_of(owner)
         if adds.streams and bounds.streams is not None and account.streams >= bounds.streams:
-            return f"you may have {bounds.streams} streams, and have {account.streams}"
+            return f"stream quota exceeded: the owner has {account.streams} of {bounds.streams} streams"
         if bounds.stored_bytes is None or account.stored + max(1, adds.stored) <= bounds.stored_bytes:
             return ""
-        whose = "your streams" if adds.streams else "the streams of whoever made this one"
-        return f"{whose} may hold {bounds.stored_bytes} bytes together, and hold {account.stored}"
+        return f"storage quota exceeded: the stream's owner uses {account.stored} of {bounds.stored_bytes} bytes"

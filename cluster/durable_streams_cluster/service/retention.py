@@ -1,4 +1,4 @@
-"""Retention: what the policies say may go is trimmed, by the leader, a bounded part of the streams at a time."""
+"""Enforcement of size and age retention. The leader trims a bounded number of streams per round."""
 
 import asyncio
 import contextlib
@@ -14,38 +14,39 @@ from durable_streams_cluster.streams.commands import Trim
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
 SLICE = 50
-"""Looked at before the loop gets its turn; it also gets one after each read of an append, which may be large."""
+"""Streams checked between yields to the event loop. It also yields after each append it reads, which may be large."""
 REMEMBERED = 20_000
-"""Streams of which it is known when their oldest append was stored."""
+"""Maximum number of streams for which the time of the oldest append is cached."""
 COMMAND_BYTES = 512
-"""What a command holds, roughly."""
+"""Approximate memory held by a command, in bytes."""
 
 
 class Retention:
-    """Trims streams whose policy keeps a size or an age. ``grew`` is called for each append, so it is cheap."""
+    """The trimmer of streams whose prefix policy limits their size or age."""
 
     def __init__(self, group: GroupHandle, policies: Policies) -> None:
         self._group = group
         self._policies = policies
         self._grown: dict[str, None] = {}
         self._oldest: dict[StreamRef, tuple[int, int]] = {}
-        """Of streams that are trimmed by age: the head (bytes), and when the append there was stored (cluster ms)."""
+        """Cache for age retention: each stream's head (bytes) and the cluster time (ms) of the append there."""
         self.applies = bool(policies.trimmed)
-        """Whether there is any such policy."""
+        """Whether any prefix has a retention policy."""
         self._walk = Walk(group.view, policies.trimmed)
 
     def grew(self, path: str) -> None:
-        """A stream took an append, perhaps."""
+        """Queue the stream for trimming if it exceeds its size limit. This runs for every append and must be cheap."""
         keep = self._policies.of(path).retain_bytes if self.applies else None
-        if keep is None or not self._group.is_active_leader:  # The leader trims; its walk meets all others.
+        # Only the leader trims. Its scan finds streams that grew through other nodes.
+        if keep is None or not self._group.is_active_leader:
             return
-        with contextlib.suppress(StorageError):  # no matter of the append; the walk meets it, too
+        with contextlib.suppress(StorageError):  # Do not fail the append. The scan hits the same error.
             found = self._find(path)
             if found is not None and retention.exceeds(found[1], keep):
                 self._grown[path] = None
 
     async def round(self) -> None:
-        """Trim those that grew since, and go on with the walk over all streams with such a policy."""
+        """Trim the queued streams and the next batch from the scan of all streams with a retention policy."""
         if not self.applies:
             return
         few = Few()
@@ -73,7 +74,7 @@ class Retention:
         try:
             return self._group.propose(Trim(path, ref.id, before), COMMAND_BYTES)
         except Overloaded:
-            self._grown[path] = None  # in a later round
+            self._grown[path] = None  # Retry in a later round.
             return None
 
     async def _cut(self, path: str, ref: StreamRef, meta: StreamMeta) -> int:

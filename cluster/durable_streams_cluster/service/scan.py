@@ -1,4 +1,4 @@
-"""Going through many streams, or through all of a large one, a bounded part at a time."""
+"""Helpers for background tasks that scan many streams, or one large stream, in bounded batches."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -11,50 +11,56 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.view import Record
 
 PER_ROUND = 500
-"""Streams that one round looks at."""
+"""Maximum number of streams examined in one round."""
 READ_BYTES = 64 * KIB
 PAUSE_S = 0.01
-"""After so much was looked at, which takes some milliseconds."""
+"""Seconds to pause after each ``READ_BYTES`` of data, which take a few milliseconds to process."""
 AT_ONCE = 10
-"""Streams that a chore trims or ends in one entry. Each takes a third of a millisecond to apply, and every append that
-shares the entry, or comes behind it, waits for all of them: a thousand streams that grow alike are due together."""
+"""Maximum number of streams that a background task trims or expires in one log entry.
+
+Each command takes a third of a millisecond to apply, and appends in the same or a later entry wait for all of them.
+Without a limit, a thousand streams that grow at the same rate would be trimmed together.
+"""
 
 
 class Changed(Exception):
-    """The stream, or who leads, is not what it was when this began."""
+    """The stream or the leadership changed while a background operation was in progress."""
 
 
 def is_there(view: StreamReader, ref: StreamRef, meta: StreamMeta) -> bool:
-    """Whether the store still has what ``meta`` says: whoever lets others have their turn must ask again.
+    """Return whether the store still has all records that ``meta`` describes. Check again after every yield.
 
-    Of a stream that was trimmed, compacted or deleted it has less, also while forks need some of it.
+    Trimming, compaction and deletion remove records, even if forks still need some of the stream.
     """
     now = view.meta(ref)
     return now is not None and not now.deleted and (now.head, now.base) == (meta.head, meta.base)
 
 
 class Few:
-    """What a chore proposes, a few at a time (``AT_ONCE``)."""
+    """A limiter that keeps at most ``AT_ONCE`` proposals of a background task in flight."""
 
     def __init__(self) -> None:
         self._waiting: list[Answer] = []
 
     async def add(self, proposed: Answer | None) -> None:
-        """Go on when there is room for another. Raises what the ones before came to, if they failed."""
+        """Track a proposal, and wait for the whole batch if it is full. Raise the error of any failed proposal."""
         if proposed is not None:
             self._waiting.append(proposed)
         if len(self._waiting) >= AT_ONCE:
             await self.settled()
 
     async def settled(self) -> None:
-        """Wait for all. Raises as ``add``."""
+        """Wait for all tracked proposals. Raise the error of any failed proposal."""
         waiting, self._waiting = self._waiting, []
         if waiting:
             await asyncio.gather(*waiting)
 
 
 class Walk:
-    """All streams below some prefixes, again and again. A path under two of them is met twice."""
+    """An endless round-robin scan of the streams under some prefixes.
+
+    A path that matches two prefixes is visited twice per cycle.
+    """
 
     def __init__(self, view: StreamReader, prefixes: Sequence[str]) -> None:
         self._view = view
@@ -63,7 +69,7 @@ class Walk:
         self._after = ""
 
     def next(self) -> list[str]:
-        """The next paths; none where there are no prefixes."""
+        """Return the next batch of paths, which is empty if there are no prefixes."""
         if not self._prefixes:
             return []
         paths = self._view.paths(self._prefixes[self._prefix], self._after, PER_ROUND)
@@ -77,13 +83,16 @@ class Walk:
 async def appends(
     view: StreamReader, ref: StreamRef, meta: StreamMeta, start: int, upto: int
 ) -> AsyncIterator[tuple[int, bytes]]:
-    """Where each append between two places ends, and what it holds; all in bytes.
+    """Yield the end position and body of each append between the byte positions ``start`` and ``upto``.
 
-    It is read piece by piece, so that nothing is held on disk for it. Raises Changed: ``meta`` has another beginning.
+    Records are read in batches, so that no open iterator pins data on disk.
+
+    Raises:
+        Changed: The stream was deleted, trimmed or compacted since ``meta`` was read.
     """
     while start < upto:
         if not is_there(view, ref, meta):
-            raise Changed("it is gone, or was trimmed")
+            raise Changed("stream was deleted, trimmed or compacted")
         size, found = 0, list[Record]()
         for record in read.records(view, ref, meta, start):
             found.append(record)

@@ -1,7 +1,7 @@
-"""Appends to one stream, decided one after the other (PROTOCOL 5.2, 5.3).
+"""Application of consecutive appends to one stream (PROTOCOL 5.2, 5.3).
 
-A stream that many write to gets a hundred appends in one log entry. What they have in common is read and written once:
-the decision on each sees what those before it changed, and the store gets the stream as the last one left it.
+A busy stream can receive a hundred appends in one log entry. Their shared state is read once and written once. Each
+append is validated against the effects of the previous ones, and only the final state is stored.
 """
 
 from collections.abc import Sequence
@@ -40,10 +40,10 @@ from durable_streams_cluster.streams.view import (
 
 
 def append(view: StreamView, commands: Sequence[Append], stamp: Stamp) -> tuple[list[Outcome], list[Write]]:
-    """Decide appends to one path, one at least, on the state that the commands before them left.
+    """Apply one or more appends to the same path, in order.
 
     Returns:
-        An outcome for each, and what to write: nothing unless one at least is taken.
+        One outcome per command, and the writes to store. There are no writes if no append was accepted.
     """
     ref = view.find(commands[0].path)
     meta = view.meta(ref) if ref is not None else None
@@ -57,19 +57,19 @@ def append(view: StreamView, commands: Sequence[Append], stamp: Stamp) -> tuple[
 
 
 def same_type(asked: str | None, stored: str) -> bool:
-    """Whether a content type is that of the stream (PROTOCOL 9)."""
+    """Return whether a requested content type matches the stream's, ignoring parameters and case (PROTOCOL 9)."""
     return asked == stored or (asked is not None and media_type(asked) == media_type(stored))
 
 
 class _Stream:
-    """A stream that is ahead of what the view shows by the appends that were taken."""
+    """A stream's stored state, overlaid with the appends accepted so far."""
 
     def __init__(self, view: StreamView, ref: StreamRef, meta: StreamMeta, stamp: Stamp) -> None:
         self._view = view
         self._ref = ref
         self._stamp = stamp
         self._meta = meta
-        """Up to date but for ``_tail``, ``_seq`` and the time, which every append changes."""
+        """Current metadata, except for the tail, the Stream-Seq and the touch time, which are merged in lazily."""
         self._tail = meta.tail
         self._seq = meta.stream_seq
         self._generation = meta.generation
@@ -78,15 +78,16 @@ class _Stream:
         self._producers: dict[str, ProducerState] = {}
         self._bodies: list[bytes] = []
         self._cuts: list[int] = []
-        """Where the appends that were taken end, from the first one's beginning on."""
+        """End positions of the accepted appends, relative to the start of the first."""
         self._group: GroupState | None = None
         self._taken = False
 
     def take(self, command: Append) -> Outcome:
-        """Decide one. Precedence: closed, content type, producer, If-Match, Stream-Seq (PROTOCOL 5.2), bounds.
+        """Validate one append and, if it is accepted, apply it.
 
-        The producer comes before Stream-Seq: the retry of a stored batch carries the same Stream-Seq again and must be
-        answered as a duplicate, not as a regression. So do the bounds: what is stored already needs no room.
+        The checks run in this order: closed, content type, producer, If-Match, Stream-Seq (PROTOCOL 5.2), limits. The
+        producer check precedes Stream-Seq because a retried batch repeats its Stream-Seq, and must be reported as a
+        duplicate rather than a regression. It precedes the limits because a duplicate needs no space.
         """
         meta, body, producer = self._meta, command.body, command.producer
         if meta.closed:
@@ -123,7 +124,7 @@ class _Stream:
         return Appended(self._offset, command.close, producer.epoch, producer.seq)
 
     def writes(self) -> list[Write]:
-        """All that the appends that were taken change."""
+        """Return the writes for all accepted appends."""
         if not self._taken:
             return []
         writes: list[Write] = []

@@ -1,8 +1,8 @@
-"""What can happen to streams: the commands of the replicated log, as values.
+"""The commands of the replicated log.
 
-A command says *what was asked*; time comes separately (``Stamp``), set once by the leader, so that every replica
-decides alike. The numbers (``tag``) and the order of fields are the stored format (``storage.codecs``):
-never reuse a tag, add fields only at the end and with a default.
+A command carries the request but not the time. The leader assigns the time once (``Stamp``), so that every replica
+reaches the same result. Tags and field order are the stored format (``storage.codecs``): never reuse a tag, and add
+fields only at the end and with a default.
 """
 
 from typing import TypeGuard
@@ -16,7 +16,7 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
     """The timestamps that the leader assigned to a log entry."""
 
     cluster_ms: int
-    """Cluster time: milliseconds, monotone."""
+    """Cluster time in milliseconds; monotonic."""
     wall_ms: int
     """Unix milliseconds."""
 
@@ -27,20 +27,20 @@ class Fork(msgspec.Struct, frozen=True, array_like=True):
     source: str
     """Path of the source stream."""
     offset: Offset | None
-    """None: the source's tail when the command is applied."""
+    """The fork offset, or None for the source's tail at the time the command is applied."""
     sub_offset: int
-    """Messages (JSON) or bytes past ``offset``."""
+    """Number of messages (JSON mode) or bytes to inherit after ``offset``."""
 
 
 class Branch(msgspec.Struct, frozen=True, array_like=True):
-    """What a node found before it proposed a fork within an append."""
+    """A fork point inside an append, resolved by the proposing node."""
 
     stream: int
-    """The source, by its number: another one may be at that path by now."""
+    """ID of the source. Its path may belong to a different stream by the time the command is applied."""
     anchor: int
-    """Where the append begins (bytes)."""
+    """Start position of the append, in bytes."""
     cut: int
-    """So many bytes of it are inherited; or why there is no such place (``forks.PAST``, ``forks.TOO_FAR``)."""
+    """Number of bytes inherited from the append, or an error value (``forks.PAST``, ``forks.TOO_FAR``)."""
 
 
 class Producer(msgspec.Struct, frozen=True, array_like=True):
@@ -52,25 +52,25 @@ class Producer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Create a stream or a fork, or confirm that it is there as asked."""
+    """Create a stream or a fork, or confirm that it exists with the same configuration."""
 
     path: str
     content_type: str | None
-    """As asked; None means the default, or the source's."""
+    """The requested type. None means the default type or, for a fork, the source's type."""
     ttl_s: int | None
     expires_at_ms: int | None
     closed: bool
     body: bytes
-    """The first record, in stored form (JSON: messages joined by commas); empty for none."""
+    """The first record in stored form (comma-separated messages in JSON mode). Empty if there is none."""
     fork: Fork | None
     default_ttl_s: int | None = None
-    """What the stream's prefix gives when nobody asked for a lifetime, neither here nor for a fork's source."""
+    """The prefix policy's TTL, used if neither the request nor the fork's source sets an expiry."""
     max_bytes: int | None = None
-    """The most the stream may hold, by its prefix."""
+    """The prefix policy's limit on the stream's size."""
     owner: str | None = None
-    """Whose account it is on; that of a stream that is there already stays as it is."""
+    """The principal to charge for the stream. An existing stream keeps its owner."""
     branch: Branch | None = None
-    """Where ``fork`` begins, if that was looked for."""
+    """The position of ``fork``, if the proposing node resolved it."""
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -83,24 +83,24 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=2):
     stream_seq: bytes | None
     producer: Producer | None
     if_match: Offset | None = None
-    """Only if the stream's tail is here."""
+    """Append only if this is the stream's tail offset."""
 
 
 class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Delete a stream; soft while it has forks."""
+    """Delete a stream, or soft-delete it if it has forks."""
 
     path: str
 
 
 class Touch(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """A read renewed the stream's sliding window."""
+    """Record that a read renewed the stream's TTL."""
 
     path: str
     stream_id: int
 
 
 class Expire(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """End a stream whose deadline passed, unless it was touched after the leader looked (``touched_at``)."""
+    """Delete an expired stream, unless its TTL was renewed after the leader observed ``touched_at``."""
 
     path: str
     stream_id: int
@@ -108,14 +108,14 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class Rearm(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Move the stream's entry in the expiry index to its present deadline."""
+    """Move the stream's entry in the expiry index to its current deadline."""
 
     path: str
     stream_id: int
 
 
 class Trim(msgspec.Struct, frozen=True, array_like=True, tag=23):
-    """Retention: forget what lies before position ``before`` (bytes), the end of an append."""
+    """Discard the data before byte position ``before``, which must be an append boundary."""
 
     path: str
     stream_id: int
@@ -123,37 +123,45 @@ class Trim(msgspec.Struct, frozen=True, array_like=True, tag=23):
 
 
 class Kept(msgspec.Struct, frozen=True, array_like=True):
-    """What is left of an append."""
+    """The part of an append that survives compaction."""
 
     end: int
-    """Bytes; where the append ended."""
+    """End position in bytes, normally that of the original append."""
     body: bytes
 
 
 class Compact(msgspec.Struct, frozen=True, array_like=True, tag=24):
-    """Compaction (``compaction``): the next part of what is kept of a stream's beginning."""
+    """Add the next part to the draft of a compacted stream prefix (see ``compaction``)."""
 
     path: str
     stream_id: int
     draft: int
-    """Of which draft it is the next part; 0: of a new one."""
+    """ID of the draft to extend, or 0 to start a new draft."""
     kept: tuple[Kept, ...]
     upto: int = 0
-    """Bytes; it is the last part, and the draft stands for all before. 0: there is more to come; -1: it is given up."""
+    """In the last part, the byte position up to which the draft replaces the stream.
+
+    0 means that more parts follow, and -1 aborts the draft.
+    """
     stored_ms: int = 0
-    """With the last part: all of it was stored before (cluster time)."""
+    """In the last part, a cluster time (ms) before which all replaced records were stored."""
     head: int = 0
-    """With the last part, in bytes: deletions before were left out, so the stream begins here. 0: they had to stay; -1:
-    there was none."""
+    """In the last part, the stream's new head in bytes, if tombstones before it were dropped.
+
+    0 means that tombstones had to be retained, and -1 that there were none.
+    """
     base: int = 0
-    """The number of the base that all of it was read from, 0 for none: with another one there, nothing happens."""
+    """ID of the compacted prefix that the draft was built from, or 0. The command is ignored if the ID is stale."""
 
 
 Command = Create | Append | Delete | Touch | Expire | Rearm | Trim | Compact
 
 
 def grows(command: Command) -> TypeGuard[Create | Append | Compact]:
-    """Whether a command only takes room. The others give some back, or take next to none and must go on."""
+    """Return whether a command only consumes disk space.
+
+    All other commands free space or need almost none, and must proceed on a full disk.
+    """
     if isinstance(command, Append):
         return bool(command.body)
     return bool(command.kept) if isinstance(command, Compact) else isinstance(command, Create)

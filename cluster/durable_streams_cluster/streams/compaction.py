@@ -1,18 +1,19 @@
-"""Compaction: the beginning of a stream of changes is written down anew without what later changes made void.
+"""Log compaction: replace the prefix of a change stream with a copy that omits superseded changes.
 
-Positions stay: what is kept of an append ends where the append did, so offsets mean what they meant, and a reader in
-the middle goes on and comes to the same rows. What is kept is written beside the stream, part by part, as the records
-of a stream that has no path, and takes the place of all before ``Base.upto`` at once, with the last part. The stream's
-own records there are dropped with it. So no key is ever written again where the store may free deleted ranges
-(``storage.kv``).
+Positions are preserved. The surviving part of an append ends where the append did, so offsets remain valid, and a
+reader that resumes in the middle reaches the same final state. The surviving records are written in parts to a draft,
+which is stored as a separate stream without a path. The last part atomically installs the draft in place of everything
+before ``Base.upto`` and drops the original records. No key is therefore ever rewritten in a deleted range, which the
+store may reclaim (``storage.kv``).
 
-Which changes are void the leader decides (``features.state.superseded``). Forks read their source's
-records, so neither a fork nor a stream that has forks is compacted.
+The leader decides which changes are superseded (``features.state.superseded``). Forks read their source's records, so
+neither a fork nor a stream with forks is compacted.
 
-A deletion is of use only to those who read on from before it. Once it is old, and there is room behind it for all that
-is left (as offsets go), that is moved there, the deletion is left out, and the stream begins there. Whoever stands
-before is told so. Who stands behind may be given some changes again, which does no harm. Were nothing moved, nobody
-could tell a new reader who has come half the way through what is left from one who has stood there for a week.
+A tombstone (a delete event) matters only to readers that resume from before it. It is dropped once it is old and all
+surviving records fit into the offset range after it. Those records move into that range, and the stream's head advances
+to its start. A read before the new head fails, because its offset is gone. A reader after it may receive some changes
+twice, which is harmless. Without the move, the server could not distinguish a new reader halfway through the surviving
+records from one that has been paused at the same offset for a week.
 """
 
 from collections.abc import Iterable
@@ -33,38 +34,40 @@ from durable_streams_cluster.streams.view import (
 )
 
 KEEPS_DELETIONS_MS = 24 * 3600 * 1000
-"""For so long a deletion is kept, for those who read on from before it. Whoever stays away for longer begins anew."""
+"""Retention of tombstones in milliseconds. A reader that is absent for longer must restart from the head."""
 
 
 def old_deletions(base: Base | None, now_ms: int) -> int:
-    """Up to where (bytes) deletions are old now (cluster time); 0: none is."""
+    """Return the byte position before which tombstones may be dropped at cluster time ``now_ms``, or 0."""
     if base is None:
         return 0
     return base.settled if now_ms - base.settled_ms >= KEEPS_DELETIONS_MS else 0
 
 
 def ref_of(ref: StreamRef, part: Base | Draft) -> StreamRef:
-    """As which stream what is kept of ``ref`` is stored."""
+    """Return the reference under which a compacted prefix or draft of stream ``ref`` is stored."""
     return StreamRef(ref.slot, part.number)
 
 
 def drop(ref: StreamRef, part: Base | Draft) -> Write:
-    """Forget it."""
+    """Return the write that deletes a compacted prefix or draft."""
     return DropUnnamed(ref_of(ref, part), part.size)
 
 
 def drop_all(ref: StreamRef, meta: StreamMeta) -> Iterable[Write]:
-    """Forget all that was ever kept of the stream's beginning."""
+    """Return the writes that delete the stream's compacted prefix and draft."""
     return [drop(ref, part) for part in (meta.base, meta.draft) if part is not None]
 
 
 def write_down(view: StreamView, ref: StreamRef, meta: StreamMeta, command: Compact, stamp: Stamp) -> tuple[Write, ...]:
-    """Store the next part; with the last one, put all of them in the place of the stream's beginning.
+    """Return the writes that add a part to the draft and, if it is the last part, install the draft.
 
-    Nothing happens if another leader began anew meanwhile, or if the stream is not what it was: then all of it goes.
+    The command is ignored if another leader has started a new draft or installed another prefix. The draft is discarded
+    if it can no longer be installed, for example because the stream has been forked.
     """
-    # Counter-example: a leader proposes its only part and loses the lead. The next one compacts the stream and moves
-    # what is left behind a new head. Then the late part comes, with rows where they were: nobody would read them again.
+    # Counter-example without this check: a leader proposes a single-part compaction and loses leadership. The next
+    # leader compacts the stream and moves the surviving records past a new head. The delayed command then installs
+    # records at their old positions, before the head, where no reader would ever see them.
     if command.base != meta.base_number:
         return ()
     writes: list[Write] = []

@@ -1,4 +1,4 @@
-"""Forks: where they branch off, and what the deletion of a stream with forks means (PROTOCOL 4.2)."""
+"""Fork points, and the deletion of streams that have forks (PROTOCOL 4.2)."""
 
 from collections.abc import Generator
 
@@ -14,20 +14,24 @@ from durable_streams_cluster.streams.view import DropStream, MoveExpiry, PutMeta
 OFFSET_FIELD = "Stream-Fork-Offset"
 SUB_OFFSET_FIELD = "Stream-Fork-Sub-Offset"
 MOST_STEPS = 500_000
-"""To a message within one append (``json_mode.cutting``): up to half a second, in which nothing else is applied. Each
-of the events in 16 MiB is found: those of a hundred bytes take three."""
+"""Maximum steps to find a message inside one append (``json_mode.cutting``).
+
+That is up to half a second, during which nothing else is applied. It is enough to reach every event in a 16 MiB append,
+because an event of a hundred bytes takes three steps.
+"""
 
 
 PAST, TOO_FAR = -1, -2
-"""In place of a number of bytes: the append has less, or it would take too long to tell."""
+"""Error values in place of a byte count: the append is too short, or the search exceeded its step limit."""
 
 
 def branch_point(
     view: StreamView, ref: StreamRef, source: StreamMeta, fork: Fork, known: Branch | None
 ) -> int | ForkRefused:
-    """The position (bytes) in the source's view up to which a fork inherits, or why there is none.
+    """Return the byte position up to which a fork inherits from its source, or the rejection.
 
-    ``known`` is what whoever proposed it found within the append; it does not count if that is another one by now.
+    ``resolved`` is the result of the proposing node's search. It is ignored if it refers to a different stream or
+    append.
     """
     anchor = anchor_of(view, ref, source, fork)
     if not isinstance(anchor, int) or fork.sub_offset == 0:
@@ -38,37 +42,37 @@ def branch_point(
         following = next(read.records(view, ref, source, anchor), None)
         if following is None:
             return ForkRefused(SUB_OFFSET_FIELD, "there is no data past the fork offset")
-        # The append that follows, and not those that were stored together with it.
+        # Search only the next append, not the others that share its record.
         cut = json_mode.in_one_go(looking_within(following.appends[0], fork.sub_offset, is_json=source.is_json))
     if cut == PAST:
-        return ForkRefused(SUB_OFFSET_FIELD, "reaches past the append that follows the fork offset")
+        return ForkRefused(SUB_OFFSET_FIELD, "exceeds the append that follows the fork offset")
     if cut == TOO_FAR:
-        return ForkRefused(SUB_OFFSET_FIELD, "lies behind too many small values within one append")
+        return ForkRefused(SUB_OFFSET_FIELD, "requires scanning too many JSON values in one append")
     return anchor + cut
 
 
 def anchor_of(view: StreamView, ref: StreamRef, source: StreamMeta, fork: Fork) -> int | ForkRefused:
-    """The position (bytes) of ``fork.offset`` in the source's view, or why nothing can begin there."""
+    """Return the byte position of ``fork.offset`` in the source, or the rejection if it cannot be forked there."""
     anchor = source.tail
     if fork.offset is not None:
         match read.locate(view, ref, source, fork.offset):
             case read.Place.BOUNDARY:
                 anchor = fork.offset.position
             case read.Place.BEYOND_TAIL:
-                return ForkRefused(OFFSET_FIELD, "lies beyond the source's tail")
+                return ForkRefused(OFFSET_FIELD, "is past the source's tail")
             case read.Place.GONE:
-                return ForkRefused(OFFSET_FIELD, "is not an offset of the source as it stands")
+                return ForkRefused(OFFSET_FIELD, "is not a valid offset of the source, or is no longer retained")
             case read.Place.INSIDE:
-                return ForkRefused(OFFSET_FIELD, "is not the end of an append of the source")
+                return ForkRefused(OFFSET_FIELD, "is not at an append boundary of the source")
     if (anchor or fork.sub_offset) and anchor < read.compacted(view, ref, source):
-        return ForkRefused(OFFSET_FIELD, "lies where the source was compacted: it is not known what was there")
+        return ForkRefused(OFFSET_FIELD, "is inside the compacted prefix of the source")
     return anchor
 
 
 def looking_within(body: bytes, count: int, *, is_json: bool) -> Generator[None, None, int]:
-    """How many bytes of an append its first ``count`` messages take, or bytes; ``PAST`` or ``TOO_FAR``.
+    """Return the size in bytes of an append's first ``count`` messages or bytes, or ``PAST`` or ``TOO_FAR``.
 
-    It yields now and then, for others to have their turn.
+    The generator yields periodically, so that the caller can let other tasks run.
     """
     if not is_json:
         return count if count <= len(body) else PAST
@@ -80,20 +84,22 @@ def looking_within(body: bytes, count: int, *, is_json: bool) -> Generator[None,
 
 
 def parent_of(ref: StreamRef, source: StreamMeta, at: int) -> Parent | ForkRefused:
-    """How a fork at ``at`` (bytes) refers to its source."""
+    """Return the parent reference for a fork at byte position ``at``, or a rejection if a fork limit is reached."""
     depth = 1 + (source.parent.depth if source.parent is not None else 0)
     if depth > MAX_FORK_DEPTH:
-        return ForkRefused("Stream-Forked-From", f"forks of forks go at most {MAX_FORK_DEPTH} deep")
+        return ForkRefused("Stream-Forked-From", f"exceeds the maximum fork depth of {MAX_FORK_DEPTH}")
     if source.forks >= MAX_FORKS_PER_STREAM:
-        return ForkRefused("Stream-Forked-From", f"names a stream that has {MAX_FORKS_PER_STREAM} forks: delete some")
+        return ForkRefused(
+            "Stream-Forked-From", f"refers to a stream that already has the maximum of {MAX_FORKS_PER_STREAM} forks"
+        )
     return Parent(ref=ref, path=source.path, at=at, depth=depth)
 
 
 def joined(view: StreamView, ref: StreamRef, source: StreamMeta, at: int) -> tuple[Write, ...]:
-    """The writes that give a source one more fork, which begins at ``at`` (bytes)."""
+    """Return the writes that register a new fork at byte position ``at`` with its source."""
     source = replace(source, forks=source.forks + 1, reach=source.reach if source.forks else 0)
     if at > max(source.reach, source.own_start, source.head):
-        # The append where it begins may be stored together with later ones.
+        # The append at the fork point may share a record with later appends. Keep the whole record.
         end = at if at == source.tail else next(view.records_after(ref, at - 1, whole=True)).end
         source = replace(source, reach=end)
     if source.draft is None:
@@ -102,17 +108,18 @@ def joined(view: StreamView, ref: StreamRef, source: StreamMeta, at: int) -> tup
 
 
 def inherited_eras(source: StreamMeta, at: int) -> tuple[Era, ...]:
-    """The eras whose offsets a fork at ``at`` (bytes) shares with its source."""
+    """Return the generations that a fork at byte position ``at`` shares with its source."""
     return tuple(era for era in source.eras if era.start < at)
 
 
 def remove(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[bool, list[Write], list[Wake]]:
-    """Delete a stream: hide it while it has forks, else drop it and every hidden ancestor that nobody needs any more.
+    """Delete a stream, or soft-delete it if it has forks.
 
-    The cascade follows one chain of parents, so one command drops at most ``MAX_FORK_DEPTH`` + 1 streams.
+    A hard delete also drops each soft-deleted ancestor that has no other fork. The cascade follows one chain of
+    parents, so a command drops at most ``MAX_FORK_DEPTH`` + 1 streams.
 
     Returns:
-        Whether it is only hidden; the writes; who to wake.
+        Whether the stream was only soft-deleted, the writes, and the readers to wake.
     """
     if meta.forks > 0:
         hidden = replace(meta, deleted=True, expiry_due=None)

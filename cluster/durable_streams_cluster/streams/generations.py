@@ -1,4 +1,4 @@
-"""Eras: which generation the offsets of an append carry, so that none ever means other bytes (DESIGN: Offsets)."""
+"""Allocation of offset generations, which ensure that an offset never refers to different data (DESIGN: Offsets)."""
 
 from msgspec.structs import replace
 
@@ -7,19 +7,22 @@ from durable_streams_cluster.streams.offsets import MAX_PART
 from durable_streams_cluster.streams.view import GroupState
 
 LOST_GENERATIONS = 10**12
-"""Nobody opens so many eras beyond what is known of a stream: a hundred thousand a second would take four months."""
+"""Upper bound on the generations that lost log entries can have allocated.
+
+At 100,000 per second, reaching it would take four months.
+"""
 
 
 def opens_era(state: GroupState, meta: StreamMeta) -> bool:
-    """Whether the stream's next append opens a new era: its first own one, and its first after an unsafe recovery."""
+    """Return whether the next append starts a generation: the stream's first, or its first since an unsafe recovery."""
     return meta.fresh or meta.generation <= state.lost_floor
 
 
 def open_era(state: GroupState, meta: StreamMeta) -> tuple[StreamMeta, GroupState]:
-    """Open a new era on the stream, and return the updated stream metadata and group state.
+    """Start a new generation on the stream, and return the updated stream metadata and group state.
 
-    Generations come from one counter per group, so no two streams open an era with the same generation. An offset of
-    one stream is therefore never valid in another that did not inherit it.
+    Generations come from one counter per group, so no two streams start the same generation. An offset of one stream is
+    therefore never valid in another that did not inherit it.
     """
     # Unique generations for forks and their sources alone would not be enough. If ``a`` and ``b`` shared a generation,
     # ``b`` were deleted and a fork of ``a`` were created at its path, the old offsets of ``b`` would fit the fork.
@@ -29,21 +32,21 @@ def open_era(state: GroupState, meta: StreamMeta) -> tuple[StreamMeta, GroupStat
 
 
 def after_loss(state: GroupState, drawn: int) -> GroupState:
-    """The group when it goes on from one directory, and what the others had is lost (unsafe recovery).
+    """Return the group state after an unsafe recovery, which restarts the cluster from a single data directory.
 
-    No stream's generation is above the group's floor; what the lost ones opened is above that by less than
-    ``LOST_GENERATIONS``. Every new era is above both.
+    No surviving stream has a generation above the group's floor. Generations allocated by lost entries exceed the floor
+    by less than ``LOST_GENERATIONS``. The new floor is above both.
 
     Args:
-        state: as that directory has it.
-        drawn: a random number below ``LOST_GENERATIONS``. Two recoveries of copies of one directory differ by it: an
-            offset of one is, as good as surely, none of the other.
+        state: The state in the surviving data directory.
+        jitter: A random number below ``LOST_GENERATIONS``. It separates two recoveries from copies of the same
+            directory, so that an offset from one is almost certainly invalid in the other.
 
     Raises:
-        ValueError: there are no generations left, after some thousands of recoveries.
+        ValueError: The generations are exhausted, which takes thousands of recoveries.
     """
     assert 0 <= drawn < LOST_GENERATIONS
     floor = state.generation_floor + 1 + LOST_GENERATIONS + drawn
     if floor + LOST_GENERATIONS > MAX_PART:
-        raise ValueError(f"the streams have come to generation {state.generation_floor}: no further recovery has room")
+        raise ValueError(f"cannot recover: offset generations are exhausted at generation {state.generation_floor}")
     return replace(state, generation_floor=floor, lost_floor=floor)

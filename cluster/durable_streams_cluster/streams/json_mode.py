@@ -1,9 +1,9 @@
-"""JSON mode: one POST body into a record of messages, and a record cut between two of them (PROTOCOL 9.1).
+"""JSON mode: conversion of a request body to a record, and splitting of records into messages (PROTOCOL 9.1).
 
-The bytes of each message are kept as they were sent: numbers keep their digits, duplicate keys stay, and a lone
-surrogate escape (which JavaScript's ``JSON.stringify`` really produces when an emoji is cut in two) is accepted.
-A record of a JSON stream is its messages with a comma between each two, so that a page is ``[`` + records joined by
-``,`` + ``]``. Nothing is made per message: 16 MiB of small numbers would be eight million objects.
+Each message keeps the exact bytes that the client sent. Numbers keep their digits, duplicate keys remain, and lone
+surrogate escapes are accepted (JavaScript's ``JSON.stringify`` produces them when a string is cut inside an emoji). A
+record holds its messages separated by commas, so a page is ``[`` + records joined by ``,`` + ``]``. Appending allocates
+nothing per message, because 16 MiB of small numbers would need eight million objects.
 """
 
 import codecs
@@ -22,45 +22,48 @@ _WHITESPACE = b" \t\r\n"
 _GAP = re.compile(rb"[ \t\r\n,]*")
 
 MOST_MESSAGES = 3_000_000
-"""Of a record whose messages are looked at. 16 MiB of events are never so many."""
+"""Maximum number of messages that a record is split into. 16 MiB of real events never reach it."""
 SLICE_BYTES, AT_A_TIME = 64 * 1024, 500
-"""Looked at before others get their turn: some two milliseconds."""
+"""Bytes and messages per batch; about two milliseconds of work before other tasks can run."""
 STEPS = 2_000
-"""Taken before others get their turn: as long."""
+"""Scan steps between yields; also about two milliseconds of work."""
 _SLICE = 256 * 1024
-# Strings, numbers and names are passed over; so are, together, some objects and arrays that hold no others. What is no
-# JSON may have a string without an end: it goes on to the end of all, for to look for its end from each of its quotes
-# would take for ever. No group that is repeated possessively may fail within: Python 3.11.2 goes on behind it then, and
-# nodes with another Python would cut elsewhere.
+# One match skips strings, numbers and literals, and a few objects or arrays that have no nested ones.
+#
+# Invalid JSON may contain an unterminated string. It matches to the end of the input, because searching for its end
+# from each of its quotes would take quadratic time.
+#
+# A possessively repeated group must never fail partway. Python 3.11.2 then resumes after the partial match, so nodes
+# with different Python versions would split at different positions.
 _STRING = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?'
 _BESIDE = rb'[^"\[\]{},]*+(?:%b[^"\[\]{},]*+)*+' % _STRING
 _WITHIN = rb'[^"\[\]{}]*+(?:%b[^"\[\]{}]*+)*+' % _STRING
 _FLAT = rb"[\[{]%b[\]}]" % _WITHIN
 _NEXT_BESIDE = re.compile(rb"%b(?:%b%b)?(?:(,)|([\[{])|([\]}])|\Z)" % (_BESIDE, _FLAT, _BESIDE), re.DOTALL)
-"""Up to a comma between messages, or to what opens or closes."""
+"""At the top level: matches through the next comma between messages, or the next bracket or brace."""
 _NEXT_WITHIN = re.compile(rb"%b(?:%b%b){0,8}(?:([\[{])|([\]}])|\Z)" % (_WITHIN, _FLAT, _WITHIN), re.DOTALL)
-"""Within a message: up to what opens or closes."""
+"""Inside a message: matches through the next bracket or brace."""
 
 
 class InvalidJson(ValueError):
-    """The body is not JSON text (RFC 8259); the message says where."""
+    """The body is not valid JSON text (RFC 8259). The message gives the position of the error."""
 
 
 def record(body: bytes) -> bytes:
-    """The record of a body: exactly one level of array is flattened.
+    """Convert a request body to a record, flattening exactly one level of array.
 
     Returns:
-        What stands between the brackets of an array, or the one value; without white space around it. Empty for ``[]``.
+        The content of a top-level array, or else the single value, without surrounding whitespace. Empty for ``[]``.
 
     Raises:
-        InvalidJson: not UTF-8, not JSON, or nested too deeply.
+        InvalidJson: The body is not UTF-8, is not JSON, or is nested too deeply.
     """
     _check_utf8(body)
     try:
         _JSON.decode(body)
     except msgspec.DecodeError as error:
-        # The parser refuses a lone surrogate escape, which RFC 8259 section 8.2 allows. With every surrogate escape
-        # replaced by another escape of the same length, what is valid stays valid, and what is not stays invalid.
+        # The parser rejects lone surrogate escapes, which RFC 8259 section 8.2 allows. Retry with each one replaced by
+        # an ordinary escape of the same length, which does not affect the validity of the rest.
         neutral = _without_surrogates(body)
         if neutral == body:
             raise InvalidJson(_said(error)) from None
@@ -75,11 +78,11 @@ def record(body: bytes) -> bytes:
 
 
 class TooFar(ValueError):
-    """What is looked for is not found in so many steps."""
+    """A scan exceeded its step limit."""
 
 
 def in_one_go(steps: Generator[None, None, T]) -> T:
-    """What comes out in the end."""
+    """Run a generator to completion and return its result."""
     while True:
         try:
             next(steps)
@@ -89,12 +92,13 @@ def in_one_go(steps: Generator[None, None, T]) -> T:
 
 
 def cutting(stored: bytes, count: int, most_steps: int) -> Generator[None, None, int | None]:
-    """How many bytes of a record hold its first ``count`` messages; None when it has fewer.
+    """Return the size in bytes of a record's first ``count`` messages, or None if it has fewer.
 
-    Each message is a step, and within it about each object and array that holds others. After ``STEPS`` it yields.
+    Each message takes one step, plus about one for each object or array in it that has nested ones. The generator
+    yields every ``STEPS`` steps.
 
     Raises:
-        TooFar: that takes more steps than it may.
+        TooFar: The scan needs more than ``max_steps`` steps.
     """
     if count == 0:
         return 0
@@ -107,11 +111,11 @@ def cutting(stored: bytes, count: int, most_steps: int) -> Generator[None, None,
             yield
         if depth:
             found = _NEXT_WITHIN.match(stored, at)
-            assert found is not None, "it matches anything"
+            assert found is not None, "the pattern matches any input"
             depth += (0, 1, -1)[found.lastindex or 0]
         else:
             found = _NEXT_BESIDE.match(stored, at)
-            assert found is not None, "it matches anything"
+            assert found is not None, "the pattern matches any input"
             if found.lastindex == 1:
                 seen += 1
                 if seen == count:
@@ -122,10 +126,10 @@ def cutting(stored: bytes, count: int, most_steps: int) -> Generator[None, None,
 
 
 def messages(stored: bytes) -> Iterator[Sequence[msgspec.Raw | bytes]]:
-    """The messages of a record, as they are; some at a time, so that others get their turn in between.
+    """Yield a record's raw messages in batches, so that the caller can let other tasks run in between.
 
-    A record with millions of them is one message: each would cost fifty times what it holds, and is too small for an
-    object. The same record is always split alike.
+    A record with millions of messages is yielded as a single message. Each would cost fifty times its size in memory,
+    and they are too small to be JSON objects. The split is deterministic.
     """
     if len(stored) > MOST_MESSAGES and stored.count(b",") > MOST_MESSAGES:
         yield [stored]
@@ -154,7 +158,7 @@ def _split(stored: bytes) -> Sequence[msgspec.Raw | bytes]:
         found = _MESSAGES.decode(b"[%b]" % _without_surrogates(stored))
     except (msgspec.DecodeError, RecursionError):
         return [stored]
-    # As long as those that were sent, and in the same places.
+    # The substitution preserves lengths and positions, so slice the original bytes.
     split, end = list[bytes](), 0
     for each in found:
         begins = _GAP.match(stored, end).end()  # type: ignore[union-attr]
@@ -164,7 +168,7 @@ def _split(stored: bytes) -> Sequence[msgspec.Raw | bytes]:
 
 
 def _check_utf8(body: bytes) -> None:
-    # In slices: decoded whole, 16 MiB could take four times as much, and nothing else would run meanwhile.
+    # Decode in slices. Decoding 16 MiB at once could take four times that in memory, and would block everything else.
     decoder = codecs.getincrementaldecoder("utf-8")()
     view = memoryview(body)
     for at in range(0, len(body), _SLICE):
@@ -175,7 +179,7 @@ def _check_utf8(body: bytes) -> None:
 
 
 def _without_surrogates(body: bytes) -> bytes:
-    """``body`` with each surrogate escape replaced; cut before backslashes, so that no escape is in two slices."""
+    """Replace each surrogate escape in ``body``. Slices end before a backslash, so that no escape is split."""
     pieces = []
     at = 0
     while at < len(body):

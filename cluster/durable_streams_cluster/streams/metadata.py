@@ -1,6 +1,6 @@
-"""What is known of a stream besides its data, and the pure rules on it.
+"""Stream metadata and the pure functions on it.
 
-The order of fields is the stored format (``storage.codecs``): add only at the end, with a default.
+Field order is the stored format (``storage.codecs``): add fields only at the end and with a default.
 """
 
 from functools import lru_cache
@@ -14,31 +14,31 @@ DEFAULT_CONTENT_TYPE = "application/octet-stream"
 
 
 class StreamRef(msgspec.Struct, frozen=True, array_like=True):
-    """Which stream: its slot and its number there. A path deleted and created again has another number."""
+    """The identity of a stream: its slot and ID. A stream that is recreated at the same path gets a new ID."""
 
     slot: int
     id: int
 
 
 class Era(msgspec.Struct, frozen=True, array_like=True):
-    """From ``start`` (bytes) on, offsets carry ``generation``, until the next era's start."""
+    """An offset generation. Offsets carry its number from byte position ``start`` until the next generation starts."""
 
     generation: int
     start: int
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True):
-    """Where a fork's inherited data comes from: everything of ``ref``'s view before position ``at``."""
+    """A fork's reference to its source. The fork inherits the content of ``ref`` before byte position ``at``."""
 
     ref: StreamRef
     path: str
     at: int
     depth: int
-    """1 for a fork of a plain stream."""
+    """Depth in the fork chain: 1 if the source is not itself a fork."""
 
 
 class Requested(msgspec.Struct, frozen=True, array_like=True):
-    """The PUT as it was asked; an idempotent PUT is compared with this, not with what it resolved to (PROTOCOL 5.1)."""
+    """The original PUT's parameters. A repeated PUT is compared with these, not the resolved values (PROTOCOL 5.1)."""
 
     content_type: str | None
     ttl_s: int | None
@@ -47,7 +47,7 @@ class Requested(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Closer(msgspec.Struct, frozen=True, array_like=True):
-    """The producer batch that closed the stream: its retry is a duplicate, not a conflict (PROTOCOL 5.2.1)."""
+    """The producer batch that closed the stream. Its retry is a duplicate, not a conflict (PROTOCOL 5.2.1)."""
 
     producer_id: str
     epoch: int
@@ -55,49 +55,55 @@ class Closer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Draft(msgspec.Struct, frozen=True, array_like=True):
-    """What is kept of a stream's beginning, while it is being written down (``compaction``)."""
+    """A compacted prefix that is still being written (see ``compaction``)."""
 
     number: int
-    """Its records are stored as those of a stream of this number, which has no path."""
+    """The stream ID under which the draft's records are stored. It has no path."""
     size: int = 0
-    """Bytes."""
+    """Bytes written so far."""
 
 
 class Base(msgspec.Struct, frozen=True, array_like=True):
-    """What is kept of a stream's beginning since it was compacted (``compaction``)."""
+    """The installed compacted prefix of a stream (see ``compaction``)."""
 
     number: int
-    """As of the draft that it was."""
+    """The stream ID under which the prefix's records are stored, taken over from its draft."""
     upto: int
-    """Bytes; it stands for all before. The stream's own records begin there."""
+    """The byte position where the prefix ends and the stream's own records start."""
     size: int
-    """Bytes that are left."""
+    """Size of the surviving records, in bytes."""
     stored_ms: int
-    """All of it was stored before (cluster time)."""
+    """A cluster time (ms) before which all replaced records were stored."""
     settled: int = 0
-    """Bytes; before this place all was compacted ..."""
+    """The byte position up to which the stream had been compacted at ``settled_ms``."""
     settled_ms: int = 0
-    """... at this time (cluster ms), so that deletions there are old."""
+    """The cluster time (ms) from which the age of the tombstones before ``settled`` is measured."""
 
 
 class Gap(msgspec.Struct, frozen=True, array_like=True):
-    """Own records that end behind ``after``, and at ``upto`` at most (bytes), are gone; forks need some before."""
+    """A range of freed records that follows data which forks still need.
+
+    It covers the stream's own records whose end position in bytes is in ``(after, upto]``.
+    """
 
     after: int
     upto: int
 
 
 class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
-    """One stream.
+    """The metadata of one stream.
 
-    Invariants (``check``):
-    1. eras have strictly growing generations and non-decreasing starts, none beyond the tail;
-    2. ``fresh`` (no own append yet) streams stand at their fork point, or at 0;
-    3. a soft-deleted stream has forks; forks are never negative;
-    4. at most one of ``ttl_s`` and ``expires_at_ms`` is set;
-    5. freed <= head <= tail: what is trimmed stays on disk for a while only where forks need it;
-    6. only what is no fork has a base, which ends behind what was freed and before the tail;
-    7. only what has forks has gaps: in order, apart, behind what was freed.
+    A stream's *own* records are those stored under its ID, as opposed to inherited or compacted ones.
+
+    Invariants, asserted by ``check``:
+
+    1. Generation numbers strictly increase. Their starts never decrease or exceed the tail.
+    2. The tail of a ``fresh`` stream is at its fork point, or at 0.
+    3. A soft-deleted stream has forks, and the fork count is never negative.
+    4. At most one of ``ttl_s`` and ``expires_at_ms`` is set.
+    5. ``freed <= head <= tail``. Trimmed data stays on disk only while forks need it.
+    6. A fork has no compacted prefix. A compacted prefix ends after ``freed`` and before the tail.
+    7. Only a stream with forks has gaps. They are sorted, disjoint and after ``freed``.
     """
 
     path: str
@@ -108,10 +114,10 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
     touched_at: int
     """Cluster time of the newest append or recorded read, ms."""
     tail: int = 0
-    """Bytes."""
+    """The end position of the stream, in bytes."""
     eras: tuple[Era, ...] = ()
     fresh: bool = True
-    """The next append opens a new era."""
+    """Whether the stream has no append of its own yet. The first one starts a new generation."""
     closed: bool = False
     closer: Closer | None = None
     stream_seq: bytes | None = None
@@ -123,23 +129,23 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
     deleted: bool = False
     producers: int = 0
     expiry_due: int | None = None
-    """Where the stream's entry in the expiry index stands, if it has one (ms, of the clock its lifetime uses)."""
+    """The deadline (ms) of the stream's expiry index entry, if any: cluster time for a TTL, otherwise wall time."""
     head: int = 0
-    """Bytes; what lies before was trimmed: nobody reads it here any more."""
+    """The first readable byte position. Earlier data has been trimmed."""
     freed: int = 0
-    """Bytes; own records that end here or before are gone from the store."""
+    """The byte position up to which the stream's own records have been deleted from the store."""
     max_bytes: int | None = None
-    """An append that would make the stream hold more is refused."""
+    """Size limit. An append that would exceed it is rejected."""
     owner: str | None = None
-    """Who made it, where that is known (``usage``)."""
+    """The principal that created the stream, if known (see ``usage``)."""
     base: Base | None = None
-    """What stands for its beginning, once it was compacted."""
+    """The compacted prefix, if the stream has been compacted."""
     draft: Draft | None = None
-    """What may become that."""
+    """The next compacted prefix, while it is being written."""
     reach: int = 0
     """Position (bytes) after which no fork needs the stream's own records. Meaningless without forks."""
     gaps: tuple[Gap, ...] = ()
-    """What is gone behind something that forks need."""
+    """Ranges that were freed although forks still need earlier data."""
 
     @property
     def tail_offset(self) -> Offset:
@@ -148,7 +154,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def head_offset(self) -> Offset:
-        """The first offset that can be read from."""
+        """The first readable offset."""
         return self.offset_at(self.head)
 
     @property
@@ -158,24 +164,24 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def own_start(self) -> int:
-        """Where the stream's own records begin, in bytes: its fork point, the end of its base, or 0."""
+        """The byte position where the stream's own records start: its fork point, its compacted prefix's end, or 0."""
         if self.base is not None:
             return self.base.upto
         return self.parent.at if self.parent is not None else 0
 
     @property
     def base_number(self) -> int:
-        """That of its base; 0: it has none."""
+        """The ID of the compacted prefix, or 0 if there is none."""
         return self.base.number if self.base is not None else 0
 
     @property
     def gone(self) -> int:
-        """Up to where the stream's own records are gone from the store, in bytes."""
+        """The byte position up to which trimming or compaction has deleted the stream's own records."""
         return max(self.freed, self.base.upto) if self.base is not None else self.freed
 
     @property
     def stored(self) -> int:
-        """Bytes of the stream's own appends that are in the store."""
+        """Bytes that the stream occupies in the store, excluding inherited data."""
         gone = max(self.freed, self.own_start) + sum(gap.upto - gap.after for gap in self.gaps)
         return self.tail - gone + (self.base.size if self.base is not None else 0)
 
@@ -185,16 +191,16 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
         return is_json(self.content_type)
 
     def offset_at(self, position: int) -> Offset:
-        """The offset of ``position`` (bytes), which must be the end of an append or a fork point."""
+        """Return the offset of a byte position, which must be an append boundary or a fork point."""
         if position == 0:
             return START
         for era in reversed(self.eras):
             if era.start < position:
                 return Offset(era.generation, position)
-        raise AssertionError("a position beyond 0 lies in some era")
+        raise AssertionError("every position after 0 belongs to a generation")
 
     def eras_within(self, start: int, end: int) -> tuple[Offset, ...]:
-        """Where each generation begins that appends between these two positions have."""
+        """Return the start offset of each generation that overlaps the byte range from ``start`` to ``end``."""
         begins = [Offset(era.generation, era.start) for era in self.eras if era.start < end]
         return tuple(begins[max(0, sum(each.position <= start for each in begins) - 1) :])
 
@@ -216,12 +222,12 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
         assert edges == sorted(set(edges)), self.gaps
 
 
-@lru_cache(maxsize=256)  # Most streams are of one of few types.
+@lru_cache(maxsize=256)  # Most streams use one of a few types.
 def media_type(content_type: str) -> str:
-    """The type without parameters, in lower case: what content types are compared by (PROTOCOL 9)."""
+    """Return the lower-case type without parameters, by which content types are compared (PROTOCOL 9)."""
     return content_type.partition(";")[0].strip().lower()
 
 
 def is_json(content_type: str) -> bool:
-    """Whether a stream of this type holds JSON messages (PROTOCOL 9.1)."""
+    """Return whether a stream of this type holds JSON messages (PROTOCOL 9.1)."""
     return media_type(content_type) == "application/json"

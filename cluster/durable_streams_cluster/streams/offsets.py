@@ -1,8 +1,8 @@
-"""Offsets: where a reader stands (PROTOCOL 8).
+"""Stream offsets (PROTOCOL 8).
 
-An offset is written ``%016d_%016d``: the generation of the era it was minted in, and a byte position in the stream.
-Written that way, offsets of one stream sort as text in the order of the stream, and the offsets of a path that was
-deleted and created again sort above the old ones. The form is settled for ever: clients store it.
+An offset has the form ``%016d_%016d``: the generation in which it was issued, and a byte position in the stream. The
+offsets of one stream therefore sort lexicographically in stream order, and those of a recreated stream sort after those
+of its predecessor. Clients store offsets, so the format must never change.
 """
 
 import re
@@ -10,12 +10,12 @@ import re
 import msgspec
 
 MAX_PART = 10**16 - 1
-FORM = "an offset is two groups of 16 digits joined by '_', as an earlier response gave it"
+FORM = "an offset is two groups of 16 digits joined by '_', as returned in an earlier response"
 _FORM = re.compile(r"([0-9]{16})_([0-9]{16})")
 
 
 class Offset(msgspec.Struct, frozen=True, array_like=True):
-    """A position (bytes from the start of the stream) and the generation of the era that it belongs to."""
+    """A position in bytes from the start of the stream, and the generation that it belongs to."""
 
     generation: int
     position: int
@@ -28,14 +28,14 @@ class Offset(msgspec.Struct, frozen=True, array_like=True):
 
 
 START = Offset(0, 0)
-"""The beginning of every stream, whatever its eras: ``0000000000000000_0000000000000000``."""
+"""The start of every stream, regardless of its generations: ``0000000000000000_0000000000000000``."""
 
 
 def parse(text: str) -> Offset:
-    """Read an offset that this system minted.
+    """Parse the text form of an offset.
 
     Raises:
-        ValueError: not of the form ``digits_digits`` with 16 digits each; the sentinels are not offsets.
+        ValueError: The text is not two groups of 16 digits joined by ``_``. Sentinels are not accepted.
     """
     match = _FORM.fullmatch(text)
     if match is None:

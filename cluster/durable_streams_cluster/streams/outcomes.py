@@ -1,6 +1,6 @@
-"""The replicated answers: what the machine decided, as values; every replica decides the same.
+"""The results of applying commands. Every replica computes the same outcome.
 
-A rejection is an outcome, not an exception: it travelled through the log like any success.
+A rejection is an outcome rather than an exception, because the rejected command goes through the log like any other.
 """
 
 import msgspec
@@ -9,7 +9,7 @@ from durable_streams_cluster.streams.offsets import Offset
 
 
 class Created(msgspec.Struct, frozen=True):
-    """The stream exists as asked; ``existed`` when it did before (PROTOCOL 5.1)."""
+    """The stream exists as requested. ``existed`` is true if it did so before the command (PROTOCOL 5.1)."""
 
     existed: bool
     content_type: str
@@ -20,7 +20,7 @@ class Created(msgspec.Struct, frozen=True):
 
 
 class Appended(msgspec.Struct, frozen=True):
-    """Stored, closed, or both; ``duplicate`` when the producer's batch was stored before (PROTOCOL 5.2.1)."""
+    """The append or close succeeded. ``duplicate`` marks a producer batch that was already stored (PROTOCOL 5.2.1)."""
 
     next_offset: Offset
     closed: bool
@@ -30,17 +30,17 @@ class Appended(msgspec.Struct, frozen=True):
 
 
 class Deleted(msgspec.Struct, frozen=True):
-    """The stream is gone, or hidden while forks need its data (``soft``)."""
+    """The stream was deleted. ``soft`` is true if its data is retained for forks."""
 
     soft: bool
 
 
 class Renewed(msgspec.Struct, frozen=True):
-    """The stream lives: it was touched, or its expiry entry was moved."""
+    """The stream still exists after a touch, expiry check, reschedule, trim or compaction."""
 
 
 class NotFound(msgspec.Struct, frozen=True):
-    """No stream at this path."""
+    """No stream exists at this path."""
 
 
 class SoftDeleted(msgspec.Struct, frozen=True):
@@ -48,69 +48,69 @@ class SoftDeleted(msgspec.Struct, frozen=True):
 
 
 class ConfigMismatch(msgspec.Struct, frozen=True):
-    """A stream with another configuration is there; ``field`` names the first difference."""
+    """The stream exists with a different configuration. ``field`` names the first difference."""
 
     field: str
 
 
 class StreamClosed(msgspec.Struct, frozen=True):
-    """No more appends, for ever."""
+    """The stream is closed and permanently rejects appends."""
 
     next_offset: Offset
 
 
 class TypeMismatch(msgspec.Struct, frozen=True):
-    """The body's content type is not the stream's."""
+    """The body's content type does not match the stream's."""
 
     expected: str
 
 
 class SeqRegression(msgspec.Struct, frozen=True):
-    """Stream-Seq does not grow; ``last`` is the newest accepted."""
+    """Stream-Seq did not increase. ``last`` is the last accepted value."""
 
     last: bytes
 
 
 class OffsetMismatch(msgspec.Struct, frozen=True):
-    """The tail is not where the append expected it (If-Match)."""
+    """The If-Match offset is not the stream's tail."""
 
     next_offset: Offset
 
 
 class StreamFull(msgspec.Struct, frozen=True):
-    """The append would make the stream hold more than its prefix allows."""
+    """The append would exceed the stream's size limit."""
 
     max_bytes: int
 
 
 class TooManyProducers(msgspec.Struct, frozen=True):
-    """The stream remembers as many producers as it may."""
+    """The stream already tracks the maximum number of producers."""
 
     most: int
 
 
 class ProducerFenced(msgspec.Struct, frozen=True):
-    """A newer epoch of this producer was seen."""
+    """The producer has been fenced by a newer epoch, which is ``epoch``."""
 
     epoch: int
 
 
 class ProducerBadStart(msgspec.Struct, frozen=True):
-    """A new epoch must begin with sequence 0."""
+    """The first batch of a new epoch does not have sequence 0."""
 
     epoch: int
     seq: int
 
 
 class ProducerGap(msgspec.Struct, frozen=True):
-    """A batch is missing before this one."""
+    """The producer skipped a sequence number."""
 
     expected: int
     received: int
 
 
 class ForkSourceMissing(msgspec.Struct, frozen=True):
-    """No stream at the source's path."""
+    """No stream exists at the source's path."""
 
 
 class ForkSourceDeleted(msgspec.Struct, frozen=True):
@@ -118,7 +118,7 @@ class ForkSourceDeleted(msgspec.Struct, frozen=True):
 
 
 class ForkRefused(msgspec.Struct, frozen=True):
-    """The fork point is not a place in the source, or a bound is reached; ``rule`` says which."""
+    """The fork point is invalid or a fork limit is reached. ``rule`` describes the problem with ``field``."""
 
     field: str
     rule: str

@@ -1,6 +1,6 @@
-"""Idempotent producers: the epoch and sequence table of PROTOCOL 5.2.1, row by row.
+"""Idempotent producers: the epoch and sequence rules of PROTOCOL 5.2.1.
 
-The order of fields is the stored format: add only at the end, with a default.
+Field order is the stored format: add fields only at the end and with a default.
 """
 
 import msgspec
@@ -11,12 +11,12 @@ from durable_streams_cluster.streams.outcomes import ProducerBadStart, ProducerF
 
 
 class ProducerState(msgspec.Struct, frozen=True, array_like=True):
-    """What a stream remembers of one producer: its epoch, its newest sequence, where its last batches ended."""
+    """A stream's record of one producer: its epoch, its last sequence number and its recent batches."""
 
     epoch: int
     seq: int
     ends: tuple[int, ...]
-    """End positions (bytes) of the newest batches of this epoch, the last one being ``seq``'s; at most 64."""
+    """End positions in bytes of up to 64 recent batches of this epoch. The last one belongs to ``seq``."""
 
 
 class Accepted(msgspec.Struct, frozen=True):
@@ -24,7 +24,7 @@ class Accepted(msgspec.Struct, frozen=True):
 
 
 class Repeated(msgspec.Struct, frozen=True):
-    """The batch was stored before; ``end`` is where (bytes), None when it is older than what is kept."""
+    """The batch is already stored. ``end`` is its end position in bytes, or None if it is too old to be tracked."""
 
     end: int | None
 
@@ -35,7 +35,7 @@ ACCEPTED = Accepted()
 def judge(
     state: ProducerState | None, producer: Producer
 ) -> Accepted | Repeated | ProducerFenced | ProducerBadStart | ProducerGap:
-    """Decide on one batch. A producer never seen must begin with sequence 0, in any epoch."""
+    """Check a batch's epoch and sequence number. An unknown producer must start at sequence 0, in any epoch."""
     if state is None:
         return ACCEPTED if producer.seq == 0 else ProducerGap(expected=0, received=producer.seq)
     if producer.epoch < state.epoch:
@@ -51,7 +51,7 @@ def judge(
 
 
 def after(state: ProducerState | None, producer: Producer, end: int) -> ProducerState:
-    """The state once the accepted batch is stored up to ``end`` (bytes)."""
+    """Return the producer's state after an accepted batch that ends at byte position ``end``."""
     if state is None or producer.epoch > state.epoch:
         return ProducerState(epoch=producer.epoch, seq=producer.seq, ends=(end,))
     return ProducerState(epoch=state.epoch, seq=producer.seq, ends=(*state.ends[1 - PRODUCER_WINDOW :], end))

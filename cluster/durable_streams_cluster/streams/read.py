@@ -1,4 +1,4 @@
-"""Where a read begins and which bytes of which streams it takes: forks are stitched here (PROTOCOL 4.2, 5.6, 8)."""
+"""Offset validation and record iteration across fork chains and compacted prefixes (PROTOCOL 4.2, 5.6, 8)."""
 
 from collections.abc import Iterator
 from enum import Enum
@@ -12,27 +12,30 @@ from durable_streams_cluster.streams.view import Record, StreamView
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """Positions ``lo`` to ``hi`` (bytes) of a view are the own records of ``ref``, the last one cut at ``hi``."""
+    """The byte range ``lo`` to ``hi`` of a stream, stored as the records of ``ref``. The last one is cut at ``hi``."""
 
     ref: StreamRef
     lo: int
     hi: int
     base: Base | None = None
-    """It is the base of a stream that was compacted: most of them may be left out, and what is left may stand further
-    behind than it did. So any position is a place to read from, and what ends behind it is read whole."""
+    """Set if the segment is a compacted prefix.
+
+    Its records may have been removed or moved to later positions. Every position in it is therefore a valid start for a
+    read, which returns in full each record that ends after that position.
+    """
 
 
 class Place(Enum):
-    """What an offset turned out to be."""
+    """The classification of an offset relative to a stream."""
 
     BOUNDARY = "the end of an append, the start, or a fork point"
-    BEYOND_TAIL = "past the tail of the newest era"
-    GONE = "minted by an era that is not this stream's, or before what is retained, or of what is lost"
+    BEYOND_TAIL = "past the tail of the newest generation"
+    GONE = "from another stream's generation, no longer retained, or lost in an unsafe recovery"
     INSIDE = "not the end of an append"
 
 
 def segments(view: StreamView, ref: StreamRef, meta: StreamMeta) -> list[Segment]:
-    """The stream's whole content in order, as pieces of its own and its ancestors' records."""
+    """Return the segments that make up the stream's content, in order, including those of its ancestors."""
     pieces: list[Segment] = []
     end = meta.tail
     while True:
@@ -53,7 +56,7 @@ def segments(view: StreamView, ref: StreamRef, meta: StreamMeta) -> list[Segment
 
 
 def locate(view: StreamView, ref: StreamRef, meta: StreamMeta, offset: Offset) -> Place:
-    """Judge an offset that a client sent (DESIGN: Offsets)."""
+    """Classify an offset that a client sent (DESIGN: Offsets)."""
     if offset == START:
         return Place.BOUNDARY if meta.head == 0 else Place.GONE
     for number, era in enumerate(meta.eras):
@@ -64,17 +67,18 @@ def locate(view: StreamView, ref: StreamRef, meta: StreamMeta, offset: Offset) -
     else:
         return Place.GONE
     if offset.position > era_end:
-        # In the newest era it is of an append to come; or it was of one that is lost, and another takes its place.
+        # In the newest generation, the offset may belong to a future append. Otherwise, or after an unsafe recovery, it
+        # belongs to data that this stream does not have and never will.
         return Place.BEYOND_TAIL if newest and era.generation > view.group_state().lost_floor else Place.GONE
     if offset.position <= era.start:
-        return Place.INSIDE  # the end of the era before carries that era's generation
+        return Place.INSIDE  # A generation's start position carries the previous generation's number.
     if offset.position < meta.head:
         return Place.GONE
     return Place.BOUNDARY if is_boundary(view, ref, meta, offset.position) else Place.INSIDE
 
 
 def is_boundary(view: StreamView, ref: StreamRef, meta: StreamMeta, position: int) -> bool:
-    """Whether an append of this view ends at ``position`` (bytes)."""
+    """Return whether an append of the stream, own or inherited, ends at byte ``position``."""
     if position in (0, meta.head, meta.tail):
         return True
     for piece in segments(view, ref, meta):
@@ -84,16 +88,19 @@ def is_boundary(view: StreamView, ref: StreamRef, meta: StreamMeta, position: in
 
 
 def compacted(view: StreamView, ref: StreamRef, meta: StreamMeta) -> int:
-    """Before which place (bytes) something may be left out: who stops there misses what came to be void behind it."""
+    """Return the byte position where the stream's own or inherited compacted prefix ends, or 0.
+
+    A reader that stops before this position lacks the changes that were superseded later.
+    """
     if meta.base is None and meta.parent is None:
         return 0
     return next((piece.hi for piece in segments(view, ref, meta) if piece.base is not None), 0)
 
 
 def records(view: StreamView, ref: StreamRef, meta: StreamMeta, start: int) -> Iterator[Record]:
-    """The appends of this view from boundary ``start`` (bytes) on, as they were stored together up to a fork point."""
-    # Every range is opened before the first record is handed out: whoever pauses between two records still reads the
-    # stream as it was, also if it is dropped meanwhile.
+    """Yield the stream's records from byte position ``start``, an append boundary, cutting them at fork points."""
+    # Open every range before yielding the first record. A caller that pauses between records then still reads a
+    # consistent snapshot, even if the stream is dropped in the meantime.
     pieces = [piece for piece in segments(view, ref, meta) if piece.hi > start]
     opened = [
         (piece, view.records_after(piece.ref, max(piece.lo, start), whole=piece.base is not None)) for piece in pieces
@@ -105,4 +112,4 @@ def records(view: StreamView, ref: StreamRef, meta: StreamMeta, start: int) -> I
                 break
             yield record
         else:
-            assert piece.base is not None, "a tail is never beyond its records"
+            assert piece.base is not None, "the records must reach the tail"

@@ -1,8 +1,8 @@
-"""How much of a stream is kept: the bound on what it may hold, and the trimming of its oldest appends.
+"""Stream size limits, and the trimming of a stream's oldest appends.
 
-Trimming moves the head: what lies before it is gone for readers of this stream (PROTOCOL 5.6, 410). The store forgets
-the records as soon as no fork needs them. Whoever trims decides where (``cut_by_size``, ``cut_by_age``: the leader, by
-its configuration); the command carries the place, so every replica does the same.
+Trimming advances the head, and reads before the head fail (PROTOCOL 5.6, status 410). The records are deleted from the
+store as soon as no fork needs them. The leader chooses the position from its configuration (``cut_by_size``,
+``cut_by_age``). The command carries that position, so every replica trims identically.
 """
 
 from collections.abc import Generator
@@ -15,32 +15,32 @@ from durable_streams_cluster.streams.offsets import MAX_PART
 from durable_streams_cluster.streams.view import DropRecords, History, PutMeta, StreamView, Write
 
 MOST_GAPS = 16
-"""Of one stream. When there are as many, what lies between its newest forks stays until all forks are gone."""
+"""Maximum gaps per stream. Beyond that, data between the newest forks stays until all forks are deleted."""
 WORTH_FRACTION = 10
-"""A stream is trimmed once a tenth more than it may keep is there: fewer, larger cuts cost the store less."""
+"""A stream is trimmed once it exceeds its retention size by a tenth, because fewer, larger trims are cheaper."""
 
 
 def most(meta: StreamMeta) -> int:
-    """The most that a stream may hold, in bytes."""
-    # A position has 16 digits in an offset: beyond them, offsets would no longer sort as text.
+    """Return the stream's size limit in bytes."""
+    # An offset has 16 digits for the position. With more, offsets would no longer sort lexicographically.
     return MAX_PART if meta.max_bytes is None else meta.max_bytes
 
 
 def limit(meta: StreamMeta) -> int:
-    """How far the tail may come, in bytes."""
+    """Return the highest byte position that the tail may reach."""
     begins = meta.base.upto - meta.base.size if meta.base is not None else meta.head
     return min(begins + most(meta), MAX_PART)
 
 
 def trim(view: StreamView, ref: StreamRef, meta: StreamMeta, before: int) -> tuple[Write, ...]:
-    """Move the head to ``before`` (bytes), if that is an end of an append ahead of it, and free what nobody needs."""
+    """Return the writes that advance the head to ``before``, or none unless it is an append boundary after the head."""
     if not meta.head < before <= meta.tail or not read.is_boundary(view, ref, meta, before):
         return ()
     return put_freed(ref, replace(meta, head=before))
 
 
 def put_freed(ref: StreamRef, meta: StreamMeta) -> tuple[Write, ...]:
-    """The writes that store ``meta``, and free what neither its readers nor those of its forks need any more."""
+    """Return the writes that store ``meta`` and delete the records that neither the stream nor its forks need."""
     if meta.forks:
         return _put_gap(ref, meta)
     if meta.freed == meta.head:
@@ -58,7 +58,7 @@ def put_freed(ref: StreamRef, meta: StreamMeta) -> tuple[Write, ...]:
 
 
 def _put_gap(ref: StreamRef, meta: StreamMeta) -> tuple[Write, ...]:
-    """The same of a stream that has forks: what lies behind all that they need goes, once it is trimmed or deleted."""
+    """Store ``meta`` for a stream with forks, freeing trimmed or deleted records past the range that forks need."""
     last = meta.gaps[-1].upto if meta.gaps else 0
     after = max(meta.freed, meta.own_start, meta.reach, last)
     upto = meta.tail if meta.deleted else meta.head
@@ -74,28 +74,29 @@ def _put_gap(ref: StreamRef, meta: StreamMeta) -> tuple[Write, ...]:
 
 
 def exceeds(meta: StreamMeta, keep: int) -> bool:
-    """Whether a stream that keeps its newest ``keep`` bytes is worth trimming."""
+    """Return whether the stream exceeds ``retain_bytes`` by enough to be worth trimming."""
     return meta.tail - meta.head > keep + keep // WORTH_FRACTION
 
 
 def cut_by_size(view: History, ref: StreamRef, meta: StreamMeta, keep: int) -> int:
-    """Where to trim a stream so that at least its newest ``keep`` bytes stay; its head when that is not worth it."""
+    """Return the trim position that retains at least ``retain_bytes``, or the head if trimming is not worthwhile."""
     if not exceeds(meta, keep):
         return meta.head
     return max(meta.head, _last_end(view, ref, meta, meta.tail - keep))
 
 
 def oldest_ms(view: History, ref: StreamRef, meta: StreamMeta) -> int | None:
-    """When the oldest append that is kept was stored (cluster time); None of an empty stream."""
+    """Return the cluster time (ms) of the oldest retained append, or None if the stream is empty."""
     return _append_at(view, ref, meta, meta.head)[2] if meta.head < meta.tail else None
 
 
 def cut_by_age(view: History, ref: StreamRef, meta: StreamMeta, before_ms: int) -> Generator[None, None, int]:
-    """Where to trim a stream so that what was stored before ``before_ms`` (cluster time) is gone.
+    """Return the trim position that removes all appends stored before cluster time ``before_ms``.
 
-    Appends are stored in the order of time, so the first one that stays is found by strides that double, and then by
-    halving: few look-ups where little is to go, and never many. It yields after each, for each reads an append whole:
-    of 16 MiB that takes some ten milliseconds. Nobody may trim the stream meanwhile; go on only while it is there.
+    Appends are in time order, so this is an exponential search followed by a binary search. It needs very few lookups
+    when there is little to trim, and a logarithmic number otherwise. The generator yields after each lookup, because a
+    lookup reads a whole append, which takes about ten milliseconds for 16 MiB. The caller must not resume it if the
+    stream has been trimmed or deleted in the meantime.
     """
     low, high, stride = meta.head, meta.tail, 0
     while low < high:
@@ -109,12 +110,12 @@ def cut_by_age(view: History, ref: StreamRef, meta: StreamMeta, before_ms: int) 
 
 
 def last_begins(view: History, ref: StreamRef, meta: StreamMeta) -> int:
-    """Where the newest append begins (bytes), of a stream that holds any."""
+    """Return the start position in bytes of the last append. The stream must not be empty."""
     return _append_at(view, ref, meta, meta.tail - 1)[0]
 
 
 def _last_end(view: History, ref: StreamRef, meta: StreamMeta, position: int) -> int:
-    """The last end of an append at or before ``position`` (bytes), inherited ones too; 0 when there is none."""
+    """Return the last append boundary at or before byte ``position``, including inherited ones, or 0."""
     for piece in reversed(read.segments(view, ref, meta)):
         if piece.hi <= position:
             return piece.hi
@@ -125,13 +126,13 @@ def _last_end(view: History, ref: StreamRef, meta: StreamMeta, position: int) ->
 
 
 def _append_at(view: History, ref: StreamRef, meta: StreamMeta, position: int) -> tuple[int, int, int]:
-    """The append that holds the byte behind ``position``: its start and end (bytes), and its time (cluster ms)."""
+    """Return the start, end and cluster time (ms) of the append that contains the byte at ``position``."""
     for piece in read.segments(view, ref, meta):
         if piece.lo <= position < piece.hi:
-            if piece.base is not None:  # It goes as a whole.
+            if piece.base is not None:  # A compacted prefix is trimmed as a unit.
                 return piece.lo, piece.hi, piece.base.stored_ms
             found = view.end_and_time(piece.ref, position)
-            assert found is not None, "a tail is never beyond its records"
+            assert found is not None, "the records must reach the tail"
             start = view.last_end(piece.ref, position)
             return max(piece.lo, start or 0), min(piece.hi, found[0]), found[1]
-    raise AssertionError("the segments of a stream hold every position before its tail")
+    raise AssertionError("a stream's segments must cover every position before its tail")

@@ -1,7 +1,7 @@
-"""The stream machine: one command in; an outcome, writes and wakes out (PROTOCOL 4, 5.1-5.5).
+"""The stream state machine, which maps a command to an outcome, writes and wakes (PROTOCOL 4, 5.1-5.5).
 
-It reads no clock and no configuration: time is the leader's ``Stamp``, defaults came with the command. Every replica
-that applies the same commands to the same view decides the same, rejections included.
+It reads no clock and no configuration: the time comes from the leader's ``Stamp``, and defaults come with the command.
+Replicas that apply the same commands to the same state reach the same outcomes, including rejections.
 """
 
 from collections.abc import Iterable, Sequence
@@ -53,7 +53,7 @@ from durable_streams_cluster.streams.view import (
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """The whole effect of one command."""
+    """The effects of one command."""
 
     outcome: Outcome
     writes: Iterable[Write] = ()
@@ -61,7 +61,7 @@ class Applied(msgspec.Struct, frozen=True):
 
 
 class AppliedRun(msgspec.Struct, frozen=True):
-    """The whole effect of some appends to one path, one after the other."""
+    """The effects of consecutive appends to one path."""
 
     outcomes: Sequence[Outcome]
     writes: Iterable[Write]
@@ -69,13 +69,13 @@ class AppliedRun(msgspec.Struct, frozen=True):
 
 
 def apply_run(view: StreamView, commands: Sequence[Append], stamp: Stamp) -> AppliedRun:
-    """Decide appends to one path, one at least: the same outcomes and the same state as with ``apply`` on each."""
+    """Apply one or more appends to the same path. This is equivalent to calling ``apply`` on each in order."""
     outcomes, writes = append.append(view, commands, stamp)
     return AppliedRun(outcomes, writes, (Wake(commands[0].path),) if writes else ())
 
 
 def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
-    """Decide one command on the state that the commands before it left."""
+    """Compute the effects of one command. The caller stores the writes."""
     match command:
         case Append():
             run = apply_run(view, (command,), stamp)
@@ -160,7 +160,7 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
 
 
 def _confirm(existing: StreamMeta, command: Create) -> Outcome:
-    """Idempotent PUT: the first difference between what was asked then and now, if any (PROTOCOL 5.1)."""
+    """Compare a repeated PUT with the existing stream, and report the first mismatch, if any (PROTOCOL 5.1)."""
     if existing.deleted:
         return SoftDeleted()
     requested = existing.requested
@@ -194,7 +194,7 @@ def _created(meta: StreamMeta, *, existed: bool) -> Created:
     )
 
 
-# -------------------------------------------------------------------------------------------------- delete, lifetime
+# ---------------------------------------------------------------------------------------------- delete, maintenance
 
 
 def _delete(view: StreamView, command: Delete) -> Applied:
@@ -216,7 +216,7 @@ def _touch(view: StreamView, command: Touch, stamp: Stamp) -> Applied:
 
 
 def _expire(view: StreamView, command: Expire) -> Applied:
-    """An append or touch committed since the leader looked has renewed a sliding window; a fixed end stays."""
+    """Delete the stream, unless it has a TTL that an append or touch renewed after the leader's check."""
     ref, meta = _living(view, command.path, command.stream_id)
     if ref is None or meta is None:
         return Applied(NotFound())
@@ -250,7 +250,7 @@ def _compact(view: StreamView, command: Compact, stamp: Stamp) -> Applied:
 
 
 def _living(view: StreamView, path: str, stream_id: int) -> tuple[StreamRef | None, StreamMeta | None]:
-    """The stream that a lifetime command means, unless it is gone, hidden, or another one has its path now."""
+    """Return the stream that a maintenance command targets, or Nones if it was deleted or replaced."""
     ref = view.find(path)
     if ref is None or ref.id != stream_id:
         return None, None

@@ -1,6 +1,7 @@
-"""What the streams of one owner take together. Pure.
+"""Storage usage per owner.
 
-An account is the sum over what is known of its owner's streams, and is changed with them: it is never counted anew.
+An owner's usage is the sum over the metadata of its streams. It is updated incrementally with that metadata and is
+never recomputed.
 """
 
 from collections.abc import Iterable, Mapping
@@ -11,12 +12,12 @@ from durable_streams_cluster.streams.metadata import StreamMeta
 
 
 class Account(msgspec.Struct, frozen=True, array_like=True):
-    """Of one owner. The order of fields is the stored format: add only at the end, with a default."""
+    """The usage of one owner. Field order is the stored format: add fields only at the end and with a default."""
 
     streams: int = 0
-    """Also those that are deleted, but that forks need."""
+    """Number of streams, including soft-deleted ones."""
     stored: int = 0
-    """Bytes of appends to them that are kept; what a fork has of its source is the source's."""
+    """Retained bytes. Data that a fork inherits is charged to the owner of its source."""
 
     def __add__(self, other: "Account") -> "Account":
         return Account(self.streams + other.streams, self.stored + other.stored)
@@ -29,12 +30,12 @@ NOTHING = Account()
 
 
 def share(meta: StreamMeta | None) -> Account:
-    """What one stream adds to its owner's account; None: it is not there."""
+    """Return one stream's contribution to its owner's usage, which is zero if ``meta`` is None."""
     return Account(1, meta.stored) if meta is not None else NOTHING
 
 
 def changes(streams: Iterable[tuple[StreamMeta | None, StreamMeta | None]]) -> Mapping[str, Account]:
-    """What is to be added, by owner, when each of these streams becomes what is the second of the two."""
+    """Return the change in usage by owner, given the (before, after) metadata of each changed stream."""
     added: dict[str, Account] = {}
     for before, after in streams:
         meta = after or before

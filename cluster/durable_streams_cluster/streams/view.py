@@ -1,4 +1,4 @@
-"""What the stream machine may read (a port that storage implements) and what it may change (values)."""
+"""The state machine's storage interface: the views that it reads and the write operations that it returns."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
@@ -12,50 +12,52 @@ from durable_streams_cluster.streams.producers import ProducerState
 
 
 class GroupState(msgspec.Struct, frozen=True, array_like=True):
-    """Counters of one group. The order of fields is the stored format: add only at the end, with a default."""
+    """A Raft group's counters. Field order is the stored format: add fields only at the end and with a default."""
 
     next_stream_id: int = 1
     generation_floor: int = 0
-    """At least the highest generation of any stream, deleted ones included. A new era begins above it."""
+    """An upper bound on the generations of all streams, including deleted ones. New generations start above it."""
     lost_floor: int = 0
-    """Generations up to here may have offsets that nobody knows any more: the cluster had lost its quorum, and goes on
-    from one directory (``generations.after_loss``). An era of such a generation takes no more appends."""
+    """The highest generation that may have issued offsets for data that was lost in an unsafe recovery.
+
+    Generations up to this one receive no more appends (see ``generations.after_loss``).
+    """
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """Appends in a row as stored together, one at least: the bytes before ``end``."""
+    """One or more consecutive appends that are stored together and end at byte position ``end``."""
 
     end: int
     body: bytes
     cuts: tuple[int, ...] = ()
-    """Where appends end within ``body``, in order; the last one ends with it."""
+    """Boundaries between the appends, as ascending indexes into ``body``. The end of the last append is implied."""
 
     @property
     def begins(self) -> int:
-        """The position (bytes) at which the first of them begins."""
+        """The start position of the first append, in bytes."""
         return self.end - len(self.body)
 
     @property
     def appends(self) -> list[bytes]:
-        """Their bodies one by one."""
+        """The body of each append."""
         if not self.cuts:
             return [self.body]
         return [self.body[begins:ends] for begins, ends in pairwise((0, *self.cuts, len(self.body)))]
 
     @property
     def ends(self) -> list[int]:
-        """Where each of them ends, in bytes."""
+        """The end position of each append, in bytes."""
         return [*(self.begins + cut for cut in self.cuts), self.end]
 
     def ends_at(self, position: int) -> bool:
-        """Whether one of them ends at ``position`` (bytes)."""
+        """Return whether one of the appends ends at byte ``position``."""
         if position == self.end or not self.cuts:
             return position == self.end
         place = bisect_left(self.cuts, position - self.begins)
         return place < len(self.cuts) and self.cuts[place] == position - self.begins
 
     def between(self, low: int, high: int) -> "Record":
-        """Those bytes of it that are between two positions."""
+        """Return the part of the record between the byte positions ``low`` and ``high``."""
         begins = self.begins
         if low <= begins and self.end <= high:
             return self
@@ -64,7 +66,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
         return Record(begins + last, self.body[first:last], tuple(cut - first for cut in cuts) if first else cuts)
 
     def first(self, max_bytes: int) -> "Record":
-        """As many appends from the first one on as ``max_bytes`` hold, one at least."""
+        """Return the leading appends that fit into ``max_bytes``, but at least one."""
         if len(self.body) <= max_bytes or not self.cuts:
             return self
         fitting = bisect_right(self.cuts, max_bytes)
@@ -72,7 +74,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 
 
 def fitting(records: Iterable[Record], max_bytes: int) -> Iterator[Record]:
-    """The first appends, as many as ``max_bytes`` hold, and one at least."""
+    """Yield records with the leading appends that fit into ``max_bytes``, but at least one append."""
     left = max_bytes
     for number, record in enumerate(records):
         first = record.first(left)
@@ -85,49 +87,49 @@ def fitting(records: Iterable[Record], max_bytes: int) -> Iterator[Record]:
 
 
 class StreamView(Protocol):
-    """The streams of one group as the commands before this one left them."""
+    """Read access to a group's streams, including the effects of all earlier commands."""
 
     def slot_of(self, path: str) -> int:
-        """The slot a path lives in."""
+        """Return the slot that a path maps to."""
         ...
 
     def group_state(self) -> GroupState:
-        """The group's counters."""
+        """Return the group's counters."""
         ...
 
     def find(self, path: str) -> StreamRef | None:
-        """The stream at ``path``; soft-deleted ones are still there."""
+        """Return the stream at ``path``, even if it is soft-deleted."""
         ...
 
     def meta(self, ref: StreamRef) -> StreamMeta | None:
-        """What is known of a stream."""
+        """Return a stream's metadata."""
         ...
 
     def producer(self, ref: StreamRef, producer_id: str) -> ProducerState | None:
-        """What a stream remembers of a producer."""
+        """Return a producer's state in a stream."""
         ...
 
     def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[Record]:
-        """The stream's own appends that end beyond ``position`` (bytes), in order, as of this call.
+        """Iterate over a snapshot of the stream's own records that end after byte ``position``, in order.
 
-        The first one begins there at the earliest, unless it is to be ``whole``.
+        The first record is cut to start no earlier than ``position``, unless ``whole`` is set.
         """
         ...
 
     def record_ends_at(self, ref: StreamRef, position: int) -> bool:
-        """Whether one of the stream's own appends ends exactly at ``position`` (bytes)."""
+        """Return whether one of the stream's own appends ends exactly at byte ``position``."""
         ...
 
 
 class History(StreamView, Protocol):
-    """The committed streams, for whoever decides what is kept of them."""
+    """A view of the committed streams, with the additional lookups that retention needs."""
 
     def last_end(self, ref: StreamRef, position: int) -> int | None:
-        """Where the last of the stream's own appends that end at or before ``position`` (bytes) ends."""
+        """Return the last end position of the stream's own appends that is at or before byte ``position``."""
         ...
 
     def end_and_time(self, ref: StreamRef, position: int) -> tuple[int, int] | None:
-        """Of the first own append that ends beyond ``position`` (bytes): its end, and when it came (cluster ms)."""
+        """Return the end and cluster time (ms) of the stream's first own append that ends after byte ``position``."""
         ...
 
 
@@ -145,14 +147,14 @@ class PutPath(msgspec.Struct, frozen=True):
 
 
 class PutMeta(msgspec.Struct, frozen=True):
-    """Set what is known of a stream."""
+    """Set a stream's metadata."""
 
     ref: StreamRef
     meta: StreamMeta
 
 
 class PutRecord(msgspec.Struct, frozen=True):
-    """Store appends that came together; ``at`` is cluster time (ms)."""
+    """Store a record. ``at`` is its cluster time in milliseconds."""
 
     ref: StreamRef
     record: Record
@@ -160,9 +162,9 @@ class PutRecord(msgspec.Struct, frozen=True):
 
 
 class DropRecords(msgspec.Struct, frozen=True):
-    """Forget the stream's own records that end after ``after`` and at or before ``upto`` (bytes).
+    """Delete the stream's own records whose end position in bytes is in ``(after, upto]``.
 
-    One that goes on beyond ``upto`` stays whole, until what ends it goes, too.
+    A record that extends past ``upto`` is kept intact until a later range includes its end.
     """
 
     ref: StreamRef
@@ -171,15 +173,15 @@ class DropRecords(msgspec.Struct, frozen=True):
 
 
 class DropUnnamed(msgspec.Struct, frozen=True):
-    """Forget all records that are stored as those of a stream without a path: what a draft or a base holds."""
+    """Delete all records of a compacted prefix or draft."""
 
     ref: StreamRef
     size: int
-    """Bytes."""
+    """Their total size in bytes."""
 
 
 class PutProducer(msgspec.Struct, frozen=True):
-    """Remember a producer."""
+    """Set a producer's state."""
 
     ref: StreamRef
     producer_id: str
@@ -187,7 +189,7 @@ class PutProducer(msgspec.Struct, frozen=True):
 
 
 class MoveExpiry(msgspec.Struct, frozen=True):
-    """Change a stream's entry in an expiry index, ``wall`` saying which clock; None: no entry."""
+    """Move a stream's entry in the wall-time or cluster-time expiry index. A deadline of None means no entry."""
 
     ref: StreamRef
     path: str
@@ -197,7 +199,7 @@ class MoveExpiry(msgspec.Struct, frozen=True):
 
 
 class DropStream(msgspec.Struct, frozen=True):
-    """Forget a stream: its path, meta, producers, records."""
+    """Delete a stream's path, metadata, producers and records."""
 
     ref: StreamRef
     meta: StreamMeta
@@ -207,6 +209,6 @@ Write = PutGroup | PutPath | PutMeta | PutRecord | DropRecords | DropUnnamed | P
 
 
 class Wake(msgspec.Struct, frozen=True):
-    """Whoever waits for the stream at ``path`` should look again; carries no data, so slow readers hold nothing."""
+    """A notification for the readers of ``path``. It carries no data, so slow readers pin no memory."""
 
     path: str

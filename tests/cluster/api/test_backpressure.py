@@ -1,4 +1,4 @@
-"""Readers that do not read: pages get small, what cannot be small is refused, and what they hold is counted."""
+"""Read backpressure: unsent bytes are counted, pages shrink, and pages that cannot shrink are rejected."""
 
 import asyncio
 from dataclasses import replace
@@ -22,7 +22,7 @@ def page(size: int) -> Page:
 
 
 @pytest.mark.parametrize(
-    ("unsent", "asked", "small", "middle", "large"),
+    ("unsent", "page_bytes", "small", "middle", "large"),
     [
         (0, None, True, True, True),
         (50 * KIB - 1, None, True, True, True),
@@ -32,11 +32,11 @@ def page(size: int) -> Page:
     ],
 )
 def test_what_is_unsent_decides_on_the_next_page(
-    unsent: int, asked: int | None, small: bool, middle: bool, large: bool
+    unsent: int, page_bytes: int | None, small: bool, middle: bool, large: bool
 ) -> None:
     budget = ResponseBudget(LIMITS)
     budget.unsent_bytes = unsent
-    assert budget.page_bytes() == asked
+    assert budget.page_bytes() == page_bytes
     assert [budget.has_room(size * KIB) for size in (10, 40, 1000)] == [small, middle, large]
     if not large:
         with pytest.raises(Overloaded):

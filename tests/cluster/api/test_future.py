@@ -1,4 +1,4 @@
-"""Whoever waits for an outcome gets it once, however they wait."""
+"""Delivery of a write's result to callbacks and awaiting tasks."""
 
 import asyncio
 import logging
@@ -35,7 +35,7 @@ def test_a_listener_that_fails_keeps_it_from_nobody(caplog: pytest.LogCaptureFix
     with caplog.at_level(logging.ERROR):
         answer.tell(GONE)
     assert heard == [GONE]
-    assert "an outcome was not taken" in caplog.text
+    assert [record.message for record in caplog.records] == ["write result callback failed"]
 
 
 def test_it_can_be_awaited_by_many_before_and_after() -> None:

@@ -135,7 +135,7 @@ BAD = [
     (
         pb.AppendRequest(path="s", close=True, producer=pb.Producer(id="a"), if_match=START),
         pb.Error.BAD_REQUEST,
-        "if_match and producer exclude each other",
+        "if_match and producer are mutually exclusive",
     ),
     (pb.AppendRequest(path="s", close=True, if_match="7"), pb.Error.BAD_REQUEST, "if_match must be an offset"),
     (
@@ -143,9 +143,13 @@ BAD = [
         pb.Error.OFFSET_MISMATCH,
         f"does not match the tail offset {START}",
     ),
-    (pb.CreateRequest(path="t", ttl_s=1, expires_at_ms=1), pb.Error.BAD_REQUEST, "ttl_s and expires_at_ms exclude"),
+    (
+        pb.CreateRequest(path="t", ttl_s=1, expires_at_ms=1),
+        pb.Error.BAD_REQUEST,
+        "ttl_s and expires_at_ms are mutually exclusive",
+    ),
     (pb.CreateRequest(path="t", ttl_s=2**40), pb.Error.BAD_REQUEST, "ttl_s must be an integer from 0 to 315360000"),
-    (pb.CreateRequest(path="t", expires_at_ms=2**60), pb.Error.BAD_REQUEST, "expires_at_ms lies, in UTC"),
+    (pb.CreateRequest(path="t", expires_at_ms=2**60), pb.Error.BAD_REQUEST, "expires_at_ms must be within the years"),
     (pb.CreateRequest(path="s", content_type="text/html"), pb.Error.CONFIG_MISMATCH, "with a different Content-Type"),
     (pb.CreateRequest(path="t", fork=pb.Fork(source="no")), pb.Error.SOURCE_NOT_FOUND, "no stream at fork.source"),
     (pb.CreateRequest(path="t", fork=pb.Fork(source="s", offset="7")), pb.Error.BAD_REQUEST, "fork.offset must be"),

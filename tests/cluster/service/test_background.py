@@ -1,4 +1,4 @@
-"""Chores of a node that follows."""
+"""Background tasks on a follower."""
 
 import asyncio
 
@@ -17,7 +17,7 @@ TERM = Term(1)
 
 
 class Leader(Followers):
-    """It is heard, and its log ends at ``last``, of which nothing comes."""
+    """A fake leader that sends heartbeats and reports ``last`` as the read index, but replicates no entries."""
 
     last = Index(0)
 
@@ -27,7 +27,7 @@ class Leader(Followers):
         return None
 
     async def lead(self) -> None:
-        """For ever."""
+        """Send heartbeats until cancelled."""
         while True:
             self.deliver(NEXT, Heartbeat(TERM, Index(0), 0))
             await asyncio.sleep(0.1)

@@ -1,4 +1,4 @@
-"""Lifetimes over driver, service and jobs, with simulated time (PROTOCOL 5.1; DESIGN: Time)."""
+"""Stream expiry through the driver, service and background tasks, in virtual time (PROTOCOL 5.1; DESIGN: Time)."""
 
 import asyncio
 
@@ -129,7 +129,7 @@ def test_the_job_ends_what_nobody_asks_for() -> None:
         assert view.find("kept") is not None
         await asyncio.sleep(9)
         await jobs(world).expire()
-        assert view.find("s0") is None, "its entry was moved when it was looked at too early"
+        assert view.find("s0") is None, "the first round rescheduled its expiry entry"
 
     simulate(main)
 
@@ -188,9 +188,9 @@ def test_a_wall_clock_that_jumps_ends_nothing_before_it_is_believed() -> None:
         await asyncio.sleep(599)
         assert await alive(world, "date")
         await asyncio.sleep(1)
-        assert not await alive(world, "date"), "a clock that shows the same for ten minutes is right"
+        assert not await alive(world, "date"), "a wall clock that is stable for ten minutes is trusted"
         await jobs(world).expire()
-        assert await alive(world, "ttl"), "windows never look at the wall clock"
+        assert await alive(world, "ttl"), "TTLs do not depend on the wall clock"
 
     simulate(main)
 
@@ -222,11 +222,11 @@ def test_a_new_leader_gives_a_tenth_more_and_expires_nothing_at_once() -> None:
         await world.streams.create(create("later"))
         again = await started(kv, begun_ms=77)
         await asyncio.sleep(1.999)
-        assert await alive(again, "short"), "nothing ends in the first two seconds"
+        assert await alive(again, "short"), "nothing expires in the first two seconds"
         await asyncio.sleep(0.001)
         assert not await alive(again, "short")
         await asyncio.sleep(107.9)
-        assert await alive(again, "s"), "reads that only the old leader knew of were at most a tenth of the window ago"
+        assert await alive(again, "s"), "the old leader may have seen reads up to a tenth of the TTL after the touch"
         await asyncio.sleep(0.1)
         assert not await alive(again, "s")
 
@@ -240,7 +240,7 @@ def test_a_new_leader_gives_the_same_to_what_the_last_entry_of_the_log_touched()
         await world.streams.create(create("s", ttl_s=1))
         again = await started(kv, begun_ms=77)
         await asyncio.sleep(1.999)
-        assert await alive(again, "s"), "nothing ends in the first two seconds"
+        assert await alive(again, "s"), "nothing expires in the first two seconds"
 
     simulate(main)
 
@@ -274,7 +274,7 @@ def test_time_that_a_node_was_down_does_not_count() -> None:
 
 
 def test_a_node_that_is_alone_comes_to_use_what_its_build_knows() -> None:
-    """It has no ticks, which others go by: after an upgrade it wrote as the build before for ever."""
+    """Regression: a single node does not tick, so it kept using the old feature level after an upgrade."""
 
     async def main() -> None:
         world = await started()
@@ -289,7 +289,7 @@ def test_a_node_that_is_alone_comes_to_use_what_its_build_knows() -> None:
 
 
 def test_windows_of_many_streams_are_begun_anew_together() -> None:
-    """Reads at a follower share a question, and the leader answered it after as many commits as there were streams."""
+    """Regression: the leader answered a follower's batched read index request after one commit per stream."""
 
     async def main() -> None:
         driver, followers = await leading()

@@ -1,4 +1,4 @@
-"""Forks that begin within an append: what takes long is done once, before all replicas apply them."""
+"""Forks inside an append, whose fork point is resolved once before the command is proposed."""
 
 from math import inf
 
@@ -30,7 +30,7 @@ async def placed_of(world: World, command: Create) -> Create:
 
 
 async def forked(world: World, command: Create) -> Outcome:
-    """As it is made; first by who applies it, then by who looked before: that is the same."""
+    """Create the fork without and then with a resolved fork point, and assert that the outcomes are equal."""
     found = await world.streams.create(command)
     if isinstance(found, Created):
         await world.streams.delete(Delete(command.path))
@@ -79,7 +79,7 @@ def test_what_was_found_in_another_stream_does_not_count() -> None:
 
 
 def test_others_have_their_turn_and_what_is_asked_of_the_new_stream_waits() -> None:
-    """A thousand such forks in one entry of the log stopped all replicas for minutes."""
+    """Regression: a thousand such forks in one log entry stalled all replicas for minutes."""
 
     async def main() -> None:
         world = await started()
@@ -110,11 +110,11 @@ def test_to_ask_for_one_that_is_there_holds_up_nobody(monkeypatch: pytest.Monkey
         world = await started()
         await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
         await world.streams.create(fork(MOST_STEPS))
-        monkeypatch.setattr(forks, "looking_within", None)  # Nobody looks for the place while all replicas wait,
+        monkeypatch.setattr(forks, "looking_within", None)  # The state machine must not search for the fork point.
         deleted, again = world.streams.delete(Delete("f")), world.streams.create(fork(MOST_STEPS))
         assert not world.streams._forking.waiting
         assert isinstance(await deleted, Deleted)
-        made = await again  # also if it is gone by then.
+        made = await again  # The fork is deleted by the time this command is applied.
         assert isinstance(made, Created)
         assert not made.existed
         assert await world.streams.create(fork(MOST_STEPS)) == replace(made, existed=True)
@@ -146,7 +146,7 @@ def test_those_that_wait_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
         world = await started()
         await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
         made = [world.streams.create(fork(1, f"f{number}")) for number in range(3)]
-        with pytest.raises(Overloaded, match="nothing was made"):
+        with pytest.raises(Overloaded, match="nothing was created"):
             world.streams.create(fork(1))
         more = Append("f0", JSON, b"2", False, None, None)
         made += [world.streams.append(more)]

@@ -1,4 +1,4 @@
-"""Driver and service over a store in memory, with simulated time: reads, admission, draining, a disk that fails."""
+"""The service and driver on an in-memory store in virtual time: reads, admission, draining and disk failures."""
 
 import asyncio
 import functools
@@ -59,10 +59,10 @@ def test_what_a_fresh_read_would_answer_is_known_at_once_unless_it_takes_a_wait(
         assert streams.read_now("s", From.NOW) == await streams.read("s", From.NOW)
         assert streams.read_now("nowhere", From.START) == NotFound()
         await streams.create(create("window", ttl_s=60))
-        assert streams.read_now("window", From.START) is None, "a read gives it more time"
+        assert streams.read_now("window", From.START) is None, "the read must renew the TTL"
         for _ in range(2 * FIRST_RECORDS):
             await streams.append(append("s", b"x"))
-        assert streams.read_now("s", From.START) is None, "it is large, and being made"
+        assert streams.read_now("s", From.START) is None, "a large page is built incrementally"
         page = await streams.read("s", From.START)
         assert streams.read_now("s", From.START) is page
 
@@ -116,7 +116,7 @@ def test_bytes_and_operations_in_flight_are_bounded_and_freed() -> None:
         world.disk.release()
         await asyncio.gather(*small)
         assert (world.driver.admission.waiting, world.driver.admission.inflight_bytes) == (0, 0)
-        assert await content(world, "s") == b"x" * 9_000 + b"x" * 5, "nothing of what was refused"
+        assert await content(world, "s") == b"x" * 9_000 + b"x" * 5, "rejected appends are not stored"
 
     simulate(main)
 
@@ -131,7 +131,7 @@ def test_a_stalled_store_refuses_new_writes_and_finishes_what_it_took() -> None:
         await settle()
         with pytest.raises(Overloaded, match="write stall"):
             await world.streams.append(append("s", b"2"))
-        assert await content(world, "s") == b"", "reads go on, and see nothing new"
+        assert await content(world, "s") == b"", "reads continue and see no new data"
         assert isinstance(await first, Appended)
         assert kv.stalls == 0
         assert isinstance(await world.streams.append(append("s", b"3")), Appended)
@@ -209,7 +209,7 @@ def test_a_failed_sync_ends_everything_and_nothing_in_flight_is_called_stored() 
             with pytest.raises(Unavailable):
                 await reads
         await world.driver.drain()
-        assert len(world.fatal) == 1, "told once"
+        assert len(world.fatal) == 1, "the failure is reported once"
         for task in [*in_flight, queued]:
             task.cancel()
 
@@ -283,7 +283,7 @@ def test_a_disk_that_hangs_is_told_apart_from_what_never_reached_it() -> None:
         assert (world.driver.admission.waiting, world.driver.admission.inflight_bytes) == (0, 0)
         world.disk.release()
         await settle()
-        assert await content(world, "s") == b"logged", "it may happen later; what was withdrawn never does"
+        assert await content(world, "s") == b"logged", "a logged append may still commit; a withdrawn one never does"
 
     simulate(main)
 
@@ -300,7 +300,7 @@ def test_a_watch_wakes_for_appends_closure_and_deletion_of_its_stream_only() -> 
             await world.streams.append(append("t"))
             assert not await watch.wait(1)
             await world.streams.append(append("s"))
-            assert await watch.wait(1), "a move between two waits is not lost"
+            assert await watch.wait(1), "a change between two waits is not lost"
             assert not await watch.wait(1)
             closing = Append("s", None, b"", True, None, None)
             waiting = asyncio.ensure_future(watch.wait(1))

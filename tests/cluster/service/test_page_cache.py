@@ -1,4 +1,4 @@
-"""Pages: made once for all who ask at the same time, and kept within a bound."""
+"""The page cache's size limit, and the sharing of page builds between concurrent readers."""
 
 import asyncio
 
@@ -31,7 +31,7 @@ def test_the_bound_holds_and_nothing_is_counted_twice(puts: list[tuple[int, int]
         held = [found for key in keys if (found := cache.get(key)) is not None]
         assert sum(3 * len(each.bodies[0]) + 512 for each in held) <= BOUND
     cache.put(keys[0], page(100))
-    assert cache.get(keys[0]) is not None, "whatever came before, a small page still fits"
+    assert cache.get(keys[0]) is not None, "a small page must always fit"
 
 
 def test_a_page_of_many_appends_is_made_once_for_all_who_ask_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -43,8 +43,8 @@ def test_a_page_of_many_appends_is_made_once_for_all_who_ask_meanwhile(monkeypat
         for number in range(9):
             await world.streams.append(append("s", b"%d" % number))
         readers = [asyncio.ensure_future(world.streams.read("s", From.START)) for _ in range(20)]
-        await asyncio.sleep(0)  # all have asked, and the first has begun
-        readers[0].cancel()  # whoever began it may leave; the others still get it
+        await asyncio.sleep(0)  # All readers have started, and the first is building the page.
+        readers[0].cancel()  # Cancelling the reader that started the build must not affect the others.
         first, *others = [await reader for reader in readers[1:]]
         assert isinstance(first, Page)
         assert b"".join(first.bodies) == b"012345678"

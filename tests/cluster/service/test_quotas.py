@@ -1,4 +1,4 @@
-"""What one may keep: refused over HTTP and gRPC alike, while whoever asks again, ends or deletes is never refused."""
+"""Per-owner quotas over HTTP and gRPC. Retries, closes and deletes are never rejected."""
 
 import grpc
 import pytest
@@ -22,7 +22,7 @@ ME = "durable-streams me"
 
 def knows() -> Guard:
     async def nothing(_: str) -> bytes:
-        raise OSError("nobody is asked")
+        raise OSError("unexpected JWKS fetch")
 
     return Guard(parse(LIMITED), Keys(nothing, SystemClock()), SystemClock())
 
@@ -47,7 +47,7 @@ async def refused(call: object) -> str:
     code, error = await error_of(call)
     assert (code, error.code) == (grpc.StatusCode.RESOURCE_EXHAUSTED, pb.Error.OVERLOADED)
     assert error.retry_after_ms == 60_000
-    assert error.message.endswith("delete some; nothing was stored")
+    assert error.message.endswith("delete streams to free up quota; nothing was stored")
     return error.message
 
 
@@ -56,9 +56,9 @@ async def test_so_many_streams() -> None:
     async with served(guard=knows()) as it:
         for path in ("a", "b"):
             await it.stub.Create(made(path), metadata=me())
-        assert "you may have 2 streams, and have 2" in await refused(it.stub.Create(made("c"), metadata=me()))
+        assert "the owner has 2 of 2 streams" in await refused(it.stub.Create(made("c"), metadata=me()))
         assert (await it.stub.Create(made("a"), metadata=me())).existed
-        await it.stub.Create(made("c"), metadata=me(subject="somebody else"))
+        await it.stub.Create(made("c"), metadata=me(subject="other user"))
         await it.stub.Delete(pb.DeleteRequest(path="a"), metadata=me())
         await it.stub.Create(made("d"), metadata=me())
         assert account(it) == Account(2, 0)
@@ -69,12 +69,12 @@ async def test_so_many_bytes_whoever_writes_them() -> None:
     async with served(guard=knows()) as it:
         await it.stub.Create(made("a", body=b"1234"), metadata=me())
         batch = pb.Producer(id="p")
-        other = me(subject="somebody else")
+        other = me(subject="other user")
         await it.stub.Append(appended("a", b"567890", producer=batch), metadata=other)
         why = await refused(it.stub.Append(appended("a", b"x"), metadata=other))
-        assert "the streams of whoever made this one may hold 10 bytes together, and hold 10" in why
+        assert "storage quota exceeded: the stream's owner uses 10 of 10 bytes" in why
         assert (await it.stub.Append(appended("a", b"567890", producer=batch), metadata=other)).duplicate
-        assert "hold 10 bytes" in await refused(it.stub.Create(made("b"), metadata=me()))
+        assert "10 of 10 bytes" in await refused(it.stub.Create(made("b"), metadata=me()))
         await it.stub.Append(pb.AppendRequest(path="a", close=True), metadata=me())
         assert account(it) == Account(1, 10)
 
@@ -131,8 +131,8 @@ async def test_what_is_under_way_counts() -> None:
         assert sum(each.HasField("create") for each in answered.values()) == 2
         assert account(it) == Account(2, 0)
         refusals = {each.error.retry_after_ms for each in answered.values() if each.HasField("error")}
-        assert refusals == {1_000}, "it is not known yet whether there is room"
+        assert refusals == {1_000}, "the retry delay is short while the writes are still in flight"
         again = [pb.WriteRequest(request_id=n, create=made(str(n % 2))) for n in range(50, 100)]
         await call.write(pb.WriteRequestBatch(requests=again))
-        assert all(each.HasField("create") for each in (await replies(call, 50)).values()), "these are there"
+        assert all(each.HasField("create") for each in (await replies(call, 50)).values()), "these streams exist"
         call.cancel()

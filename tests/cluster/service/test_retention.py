@@ -1,4 +1,4 @@
-"""Policies at work on a running node: lifetimes and bounds given at creation, and streams that are trimmed."""
+"""Prefix policies on a running node (default TTLs, size limits and retention), and stream listing."""
 
 import asyncio
 from dataclasses import replace
@@ -22,7 +22,7 @@ from tests.support.virtual_time_node import StallingKv, World, alive, append, co
 
 
 async def with_policies(text: str, world: World | None = None) -> World:
-    """A node with these policies."""
+    """Return a node that uses the prefix policies in ``text``."""
     world = world or await started()
     world.replace_streams(
         LocalStreams(world.driver.group, world.limits, policies=parse_policies(text), guard=None, validators=())
@@ -37,7 +37,7 @@ async def head(world: World, path: str) -> int:
 
 
 def records(world: World) -> int:
-    """Appends that the store holds."""
+    """Return the number of records in the store."""
     return sum(key[15:16] == b"R" for key, _ in world.kv.scan(Family.DATA, b"S", b"T"))
 
 
@@ -48,7 +48,7 @@ def test_a_prefix_gives_a_lifetime_and_a_bound() -> None:
         assert isinstance(made, Created)
         assert made.ttl_s == 60
         again = await world.streams.create(create("tmp/a"))
-        assert isinstance(again, Created), "what was asked is the same"
+        assert isinstance(again, Created), "the request is identical"
         asked = await world.streams.create(create("tmp/b", ttl_s=5))
         other = await world.streams.create(create("keep/a"))
         assert isinstance(asked, Created)
@@ -124,7 +124,7 @@ def test_old_appends_go_by_age() -> None:
 
 
 def test_an_idle_node_that_is_restarted_again_and_again_still_forgets_what_is_old() -> None:
-    """Cluster time is what the log says: somebody must write it there, also when no stream has a TTL."""
+    """Cluster time survives a restart only through the log, so it must be logged even if no stream has a TTL."""
     kv = StallingKv()
 
     async def day() -> int:
@@ -141,7 +141,7 @@ def test_an_idle_node_that_is_restarted_again_and_again_still_forgets_what_is_ol
 
 
 class Counting:
-    """How often the times of appends are looked up, and whether others had their turn in between."""
+    """A counter of append time lookups, which asserts that the event loop runs between them."""
 
     def __init__(self, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
         self.looks = self.turns = 0
@@ -150,7 +150,7 @@ class Counting:
 
         def counted(ref: StreamRef, position: int) -> tuple[int, int] | None:
             self.looks += 1
-            assert self.turns == self.looks - 1, "the loop had no turn since the last one"
+            assert self.turns == self.looks - 1, "the event loop did not run since the previous lookup"
             asyncio.get_running_loop().call_soon(self.turn)
             return look(ref, position)
 
@@ -161,7 +161,7 @@ class Counting:
 
 
 def test_by_age_few_appends_are_looked_at_and_the_loop_turns_after_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each is read whole, and may have 16 MiB."""
+    """Each lookup reads a whole append, which can be 16 MiB."""
 
     async def main() -> None:
         world = await with_policies("logs/ retain-age=100s")
@@ -173,7 +173,7 @@ def test_by_age_few_appends_are_looked_at_and_the_loop_turns_after_each(monkeypa
         counting = Counting(world, monkeypatch)
         for _ in range(10):
             await world.streams.retention.round()
-        assert counting.looks == 1, "the oldest one is remembered"
+        assert counting.looks == 1, "the time of the oldest append is cached"
         await asyncio.sleep(37)
         await world.streams.retention.round()
         assert await head(world, "logs/a") == 2
@@ -183,7 +183,7 @@ def test_by_age_few_appends_are_looked_at_and_the_loop_turns_after_each(monkeypa
         await asyncio.sleep(1)
         await world.streams.retention.round()
         assert await head(world, "logs/a") == 4
-        assert counting.looks <= looks + 8, "one append is to go"
+        assert counting.looks <= looks + 8, "only one append is due for trimming"
 
     simulate(main)
 
@@ -211,7 +211,7 @@ def test_a_stream_that_goes_while_its_appends_are_looked_at(monkeypatch: pytest.
 
 
 def test_a_stream_with_forks_that_is_deleted_while_its_appends_are_looked_at() -> None:
-    """What no fork needs goes at once, and the stream is still known."""
+    """The soft delete frees the records that no fork needs, while the stream's metadata remains."""
 
     async def main() -> None:
         world = await with_policies("logs/ retain-age=1s")
@@ -247,7 +247,7 @@ def test_only_what_holds_too_much_is_remembered_as_grown() -> None:
 
 
 def test_who_does_not_lead_remembers_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It trims nothing, and so would forget nothing."""
+    """A follower never trims, so it would never drain the queue."""
 
     async def main() -> None:
         world = await with_policies("logs/ retain-bytes=100")

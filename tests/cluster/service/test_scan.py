@@ -1,4 +1,4 @@
-"""Chores that go through many streams leave room for whoever waits for an answer."""
+"""Background tasks limit their in-flight proposals, so that they do not delay client writes."""
 
 import asyncio
 
@@ -13,7 +13,7 @@ MANY = 5 * AT_ONCE + 1
 
 
 class Watched:
-    """How many commands of a node wait for their outcome at once, at most."""
+    """A spy that records the peak number of a node's in-flight proposals."""
 
     def __init__(self, world: World) -> None:
         self.proposed = self.open = self.most = 0

@@ -1,8 +1,11 @@
-"""A node in memory under everything at once: requests that race, clients that leave, a disk that hangs, stalls, dies.
+"""A randomized stress test of one in-memory node, with racing requests, client disconnects and disk faults.
 
-Time is simulated, and every step comes from the seed. What must hold at the end: what was acknowledged or seen is there
-once, in an order that the clients could see; what was refused is not there; what is unknown is there at most once; and
-nobody waits, holds bytes or is watched any more.
+Time is virtual, and the seed determines every step. At the end:
+
+- Every acknowledged or observed append is stored exactly once, in an order consistent with what clients saw.
+- No rejected append is stored.
+- An append with an unknown outcome is stored at most once.
+- No waiters, reserved bytes or watches remain.
 """
 
 import asyncio
@@ -31,12 +34,12 @@ KEPT, WILD = ("k0", "k1"), ("w0", "w1", "w2")
 LIFETIMES = ("", "stream-ttl: 1\n", "stream-ttl: 6\n", "stream-expires-at: 2025-06-15T15:06:50Z\n")
 STEPS = 250
 PRODUCED = 10_000
-"""Tokens from here on are those of idempotent producers."""
+"""The first token value of idempotent producers."""
 
 
 @dataclass
 class Asked:
-    """A request, and between which steps it was answered."""
+    """A request, with the steps at which it started and finished."""
 
     exchange: Exchange
     path: str
@@ -46,7 +49,7 @@ class Asked:
 
 
 class Journal(StallingKv):
-    """Remembers every write, and how many of them were synced."""
+    """A store that records every write batch, and how many of them have been fsynced."""
 
     def __init__(self, batches: Iterable[WriteBatch] = ()) -> None:
         super().__init__()
@@ -83,10 +86,10 @@ class Storm:
         self.jobs = asyncio.ensure_future(background_tasks(world).run())
 
     async def power_cut(self) -> None:
-        """The node dies while a sync is under way; of the writes that were not synced, some are lost."""
+        """Crash the node during an fsync and restart it, losing a random suffix of the unsynced writes."""
         self.world.disk.hold = True
         acts = [self.kept, self.produce, self.produce, self.wild, self.read]
-        for act in self.random.sample(acts, len(acts)):  # the first one alone is in the log already
+        for act in self.random.sample(acts, len(acts)):  # Only the first write reaches the log.
             act()
             await settle()
         self.jobs.cancel()
@@ -113,7 +116,7 @@ class Storm:
         self.append(self.random.choice(KEPT))
 
     def produce(self) -> None:
-        """An idempotent producer: one batch at a time, the same again until it is acknowledged."""
+        """Act as an idempotent producer, which sends one batch at a time and retries it until it is acknowledged."""
         path = self.random.choice(KEPT)
         tries = self.produced[path]
         if tries and not tries[-1].exchange.done:
@@ -188,7 +191,7 @@ class Storm:
 
 def check_appends(storm: Storm, path: str, content: str) -> None:
     there = content.split(";")[:-1]
-    assert len(set(there)) == len(there), "nothing is stored twice"
+    assert len(set(there)) == len(there), "an append is stored twice"
     place = {token: number for number, token in enumerate(there)}
     acked: list[Asked] = []
     for asked in storm.asked:
@@ -196,24 +199,24 @@ def check_appends(storm: Storm, path: str, content: str) -> None:
             continue
         token, status = asked.token[:-1], asked.exchange.status
         if status == 204:
-            assert token in place, f"{token} was acknowledged"
+            assert token in place, f"{token} was acknowledged but is not stored"
             acked.append(asked)
         elif status in (429, 503):
-            assert token not in place, f"{token} was refused"
+            assert token not in place, f"{token} was rejected but is stored"
         elif status is not None:
             assert b"outcome_unknown" in asked.exchange.body
     for one in acked:
         for other in acked:
             if one.ended is not None and one.ended < other.begun:
-                assert place[one.token[:-1]] < place[other.token[:-1]], "in the order that the clients saw"
+                assert place[one.token[:-1]] < place[other.token[:-1]], "appends are not in real-time order"
 
 
 def check_producer(tries: list[Asked], content: str) -> None:
     acked = [each.token for each in tries if each.exchange.status in (200, 204)]
     assert all(each.exchange.status in (200, 204, 429, 503, 504, None) for each in tries)
     there = [token for token in re.findall(r"\d+;", content) if int(token[:-1]) >= PRODUCED]
-    assert there[: len(acked)] == acked, "each once, in order"
-    assert len(there) <= len(acked) + 1, "and at most the one that was not acknowledged"
+    assert there[: len(acked)] == acked, "acknowledged batches must be stored once each, in order"
+    assert len(there) <= len(acked) + 1, "at most one unacknowledged batch may be stored"
 
 
 def check_read(storm: Storm, asked: Asked, content: str) -> None:
@@ -228,17 +231,17 @@ def check_read(storm: Storm, asked: Asked, content: str) -> None:
     else:
         text = exchange.body.decode()
         end = int((exchange.header(b"stream-next-offset") or b"").partition(b"_")[2])
-    assert text == content[end - len(text) : end], "what is stored up to where it says that it is"
-    assert len(text) == end or not asked.token.startswith("-1"), "all of it"
+    assert text == content[end - len(text) : end], "the body must match the stored data up to the reported offset"
+    assert len(text) == end or not asked.token.startswith("-1"), "a read from -1 must start at the first byte"
     if exchange.header(b"stream-up-to-date") is not None:
         known = [each for each in storm.asked if each.ended is not None and each.ended < asked.begun]
         for each in known:
             if each.path == asked.path and each.exchange.status == 204:
-                assert ";" + each.token in ";" + content[:end], "what was acknowledged before it was asked"
+                assert ";" + each.token in ";" + content[:end], "the read missed an append acknowledged before it"
 
 
 async def drop_everything(world: World) -> None:
-    """Delete what is left, forks before their sources; then nothing but the group's own state may be in the store."""
+    """Delete all streams, and assert that only the group's own state remains in the store."""
     for _ in (*KEPT, *WILD):
         for path in (*KEPT, *WILD):
             await world.streams.delete(Delete(path))

@@ -1,1 +1,1 @@
-"""The protocol's rules, without HTTP, disk or clock."""
+"""Tests of the stream state machine, without HTTP, disk or clock."""

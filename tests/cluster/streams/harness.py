@@ -1,22 +1,21 @@
-"""The stream machine over a ``StreamStore`` on a ``MemoryKv``, driven by scripts, in turns of any length.
+"""A harness that runs the stream state machine on an in-memory store, directly or from scripts.
 
-Commands (words in capitals are the script's):
+Commands are committed in steps of configurable length. The script commands are (placeholders in capitals):
 
-- ``create PATH type= ttl= expires= closed from= at= sub= default_ttl= max= owner=``,
-  ``append PATH type= close seq= producer=ID/EPOCH/SEQ match=OFFSET``;
-  the lines below are the body (``size=N``: so many bytes instead);
-- ``delete PATH``, ``touch PATH``, ``expire PATH seen=MS``, ``rearm PATH`` (``id=``: of another stream than is there);
-- ``compact PATH draft= upto= head= base=``, with lines ``END BODY``: what is kept;
-- ``trim PATH POSITION``, ``cut PATH bytes= before=MS``: where retention would trim;
-- ``clock cluster= wall=``: the stamps from here on; ``+5`` is relative;
-- ``read PATH from=OFFSET``, ``locate PATH OFFSET...``, ``show PATH``, ``producer PATH ID``, ``group``,
-  ``accounts``;
-- ``batches PATH ID EPOCH FROM TO``: one byte each; ``chain FIRST NAME COUNT``: forks of forks, each with an
-  append; ``unchain NAME FROM TO`` deletes them;
-- ``lose drawn=N``: the group goes on from here without what others had (``eras.after_loss``);
-- ``disk``: ends the turn, and prints how many keys of each kind are stored.
+- ``create PATH type= ttl= expires= closed from= at= sub= default_ttl= max= owner=`` and ``append PATH type= close seq=
+  producer=ID/EPOCH/SEQ match=OFFSET``. The following lines are the body; ``size=N`` generates N bytes instead.
+- ``delete PATH``, ``touch PATH``, ``expire PATH seen=MS`` and ``reschedule PATH``. ``id=`` overrides the stream ID.
+- ``compact PATH draft= upto= head= base=``, followed by one ``END BODY`` line per surviving record.
+- ``trim PATH POSITION`` trims. ``trim_position PATH bytes= before=MS`` prints where retention would trim.
+- ``clock cluster= wall=`` sets the timestamps of later commands; ``+5`` is relative.
+- ``read PATH from=OFFSET``, ``locate PATH OFFSET...``, ``show PATH``, ``producer PATH ID``, ``group`` and ``usage``
+  print state.
+- ``batches PATH ID EPOCH FROM TO`` appends a one-byte producer batch for each sequence number.
+- ``chain FIRST NAME COUNT`` creates a chain of forks with one append each. ``delete_chain NAME FROM TO`` deletes them.
+- ``recover jitter=N`` simulates an unsafe recovery.
+- ``disk`` ends the step and prints the number of stored keys of each kind.
 
-Offsets are written short, ``1_5``.
+Offsets are written without leading zeros: ``1_5``.
 """
 
 import re
@@ -31,8 +30,7 @@ from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import commands as c
-from durable_streams_cluster.streams import compaction, json_mode, retention, state_machine
-from durable_streams_cluster.streams import generations as eras
+from durable_streams_cluster.streams import compaction, generations, json_mode, retention, state_machine
 from durable_streams_cluster.streams import read as reading
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
@@ -46,13 +44,13 @@ SHORT_TYPES = {"json": "application/json", "text": "text/plain", "bytes": "appli
 
 
 def parse(text: str) -> Offset:
-    """An offset as scripts write it: ``1_5``."""
+    """Parse an offset in script notation, such as ``1_5``."""
     generation, _, position = text.partition("_")
     return Offset(int(generation), int(position))
 
 
 class Machine:
-    """Streams whose turns end after every ``turn_length`` commands; None: only when a script asks."""
+    """A state machine and store that commit every ``step_length`` commands, or only on request if it is None."""
 
     def __init__(self, turn_length: int | None = 1) -> None:
         self.kv = MemoryKv()
@@ -68,13 +66,13 @@ class Machine:
         self.producers: dict[tuple[StreamRef, str], None] = {}
 
     def apply(self, command: c.Command) -> Outcome:
-        """Apply, stage, check the invariants of everything the command changed, perhaps end the turn."""
+        """Apply a command, stage its writes, check the metadata invariants, and end the step if it is full."""
         applied = state_machine.apply(self.store, command, self._stamp())
         self._take(tuple(applied.writes), applied.wakes)
         return applied.outcome
 
     def apply_run(self, commands: list[c.Append]) -> Sequence[Outcome]:
-        """The same of appends to one path that came together."""
+        """Apply consecutive appends to one path as a batch."""
         run = state_machine.apply_run(self.store, commands, self._stamp())
         self._take(tuple(run.writes), run.wakes)
         return run.outcomes
@@ -100,22 +98,22 @@ class Machine:
             self.end_turn()
 
     def end_turn(self, *, content_of_all: bool = False) -> None:
-        """Write what was staged; then the cached view, and a store opened anew, must both show what the turn showed."""
+        """Commit the staged writes, and assert that the cached view and a reopened store match the staged state."""
         content_of = self.refs if content_of_all else self._changed
         shown = self.snapshot(self.store, content_of)
         self.store.finish(self._batch, self.applied, 1, self.cluster_ms)
         self.kv.write(self._batch)
         self.store.commit()
         self._batch, self._in_turn = WriteBatch(), 0
-        assert self.snapshot(self.store.committed, content_of) == shown, "the cached view differs from the turn's"
+        assert self.snapshot(self.store.committed, content_of) == shown, "the cached view differs from the staged one"
         assert self.snapshot(StreamReader(self.kv), content_of) == shown, "the disk differs from the cached view"
         self._changed.clear()
         accounts = self.accounts()
-        assert dict(StreamReader(self.kv).accounts("", len(accounts) + 1)) == accounts, "an account is wrong"
+        assert dict(StreamReader(self.kv).accounts("", len(accounts) + 1)) == accounts, "the stored usage is wrong"
         assert {owner: self.store.committed.account(owner) for owner in accounts} == accounts
 
     def accounts(self) -> dict[str, Account]:
-        """What the streams of each owner take, counted anew."""
+        """Recompute each owner's usage from the stored records."""
         counted: dict[str, Account] = {}
         for ref in self.refs:
             meta = self.store.meta(ref)
@@ -134,13 +132,13 @@ class Machine:
         return counted
 
     def snapshot(self, view: StreamView, content_of: Iterable[StreamRef]) -> dict[str, object]:
-        """Everything a view shows of what was ever made; the records only of some."""
+        """Return the view's state for every stream ever created, with the records of those in ``content_of``."""
         metas = {ref: view.meta(ref) for ref in self.refs}
         return {
             "group": view.group_state(),
             "paths": {path: view.find(path) for path in self.paths},
             "metas": metas,
-            # Of a dropped stream a turn need not hide the producers: its number is never used again.
+            # The staged view may still show the producers of a dropped stream, whose ID is never reused.
             "producers": {key: view.producer(*key) for key in self.producers if metas[key[0]] is not None},
             "content": {
                 ref: [(r.end, r.body) for r in reading.records(view, ref, meta, meta.head)]
@@ -150,11 +148,11 @@ class Machine:
         }
 
     def stored(self) -> list[tuple[bytes, bytes]]:
-        """Every key and value of the data family."""
+        """Return every key and value of the data family."""
         return list(self.kv.scan(Family.DATA, *EVERYTHING))
 
     def found(self, path: str) -> tuple[StreamRef, StreamMeta]:
-        """The stream at a path, hidden ones too."""
+        """Return the stream at ``path``, even if it is soft-deleted."""
         ref = self.store.find(path)
         meta = self.store.meta(ref) if ref is not None else None
         assert ref is not None, f"nothing at {path}"
@@ -162,7 +160,7 @@ class Machine:
         return ref, meta
 
     def read(self, path: str, start: Offset) -> list[tuple[Offset, bytes]]:
-        """The appends after an offset that ``locate`` calls a boundary, with the offset after each."""
+        """Return the end offset and body of each append after ``start``, which must be an append boundary."""
         ref, meta = self.found(path)
         found = []
         for record in reading.records(self.store, ref, meta, start.position):
@@ -170,7 +168,7 @@ class Machine:
         return found
 
     def locate(self, path: str, offset: Offset) -> reading.Place:
-        """See ``reading.locate``."""
+        """Classify an offset of the stream at ``path``."""
         ref, meta = self.found(path)
         return reading.locate(self.store, ref, meta, offset)
 
@@ -179,7 +177,7 @@ class Script(Machine):
     """A ``Machine`` that runs the commands of a script."""
 
     def handle(self, command: Command) -> str:
-        """For ``run_script``."""
+        """Run one script command and return its output."""
         return "\n".join(getattr(self, f"do_{command.name}")(command))
 
     def do_create(self, command: Command) -> Iterator[str]:
@@ -217,7 +215,7 @@ class Script(Machine):
         path = command.word()
         yield told(self.apply(c.Expire(path, self._id(command, path), command.number("seen"))))
 
-    def do_rearm(self, command: Command) -> Iterator[str]:
+    def do_reschedule(self, command: Command) -> Iterator[str]:
         path = command.word()
         yield told(self.apply(c.Rearm(path, self._id(command, path))))
 
@@ -225,7 +223,7 @@ class Script(Machine):
         path = command.word()
         yield told(self.apply(c.Trim(path, self._id(command, path), int(command.word()))))
 
-    def do_cut(self, command: Command) -> Iterator[str]:
+    def do_trim_position(self, command: Command) -> Iterator[str]:
         self.end_turn()
         ref, meta = self.found(command.word())
         view = self.store.committed
@@ -281,8 +279,8 @@ class Script(Machine):
             yield "nothing"
             return
         _, meta = self.found(path)
-        eras = ",".join(f"{era.generation}@{era.start}" for era in meta.eras) or "none"
-        parts = [f"id={ref.id} tail={short(meta.tail_offset)} eras={eras} touched={meta.touched_at}"]
+        spans = ",".join(f"{era.generation}@{era.start}" for era in meta.eras) or "none"
+        parts = [f"id={ref.id} tail={short(meta.tail_offset)} generations={spans} touched={meta.touched_at}"]
         parts += [name for name in ("fresh", "closed", "deleted") if getattr(meta, name)]
         if meta.parent is not None:
             parts.append(f"parent={meta.parent.path}@{meta.parent.at} depth={meta.parent.depth}")
@@ -296,11 +294,13 @@ class Script(Machine):
             "ttl_s",
             "expires_at_ms",
             "expiry_due",
-            "base",
-            "draft",
         ):
             if getattr(meta, name):
                 parts.append(f"{name}={getattr(meta, name)}")
+        if meta.base is not None:
+            parts.append(f"prefix={meta.base}")
+        if meta.draft is not None:
+            parts.append(f"draft={meta.draft}")
         if meta.gaps:
             parts.append(f"gaps={','.join(f'{gap.after}-{gap.upto}' for gap in meta.gaps)}")
         yield " ".join(parts)
@@ -314,13 +314,13 @@ class Script(Machine):
         state = self.store.group_state()
         yield f"next_stream_id={state.next_stream_id} generation_floor={state.generation_floor}"
 
-    def do_accounts(self, _: Command) -> Iterator[str]:
+    def do_usage(self, _: Command) -> Iterator[str]:
         self.end_turn()
         for owner, account in self.store.committed.accounts("", 100):
             yield f"{owner}: {account.streams} streams, {account.stored} bytes"
 
-    def do_lose(self, command: Command) -> Iterator[str]:
-        state = eras.after_loss(self.store.group_state(), command.number("drawn"))
+    def do_recover(self, command: Command) -> Iterator[str]:
+        state = generations.after_loss(self.store.group_state(), command.number("jitter"))
         self.store.stage(self._batch, [PutGroup(state)])
         yield f"generation_floor={state.generation_floor}"
 
@@ -332,7 +332,7 @@ class Script(Machine):
             producer = c.Producer(identity, epoch, seq)
             outcome = self.apply(c.Append(path, "text/plain", b"%d" % (seq % 10), False, None, producer))
             lines[told(outcome)] = None
-        yield from (next(iter(lines)), f"... {len(lines)} answers", list(lines)[-1])
+        yield from (next(iter(lines)), f"... {len(lines)} outcomes", list(lines)[-1])
 
     def do_chain(self, command: Command) -> Iterator[str]:
         source, name, count = command.word(), command.word(), int(command.word())
@@ -343,7 +343,7 @@ class Script(Machine):
             self.apply(c.Append(source, "text/plain", b"%d," % number, False, None, None))
         yield told(outcome)
 
-    def do_unchain(self, command: Command) -> Iterator[str]:
+    def do_delete_chain(self, command: Command) -> Iterator[str]:
         name, first, last = command.word(), int(command.word()), int(command.word())
         yield from dict.fromkeys(told(self.apply(c.Delete(f"{name}{number}"))) for number in range(first, last + 1))
 
@@ -361,12 +361,12 @@ class Script(Machine):
 
 
 def short(offset: Offset) -> str:
-    """An offset without its zeros; the start is ``0_0``."""
+    """Format an offset without leading zeros. The start is ``0_0``."""
     return "0_0" if offset == START else f"{offset.generation}_{offset.position}"
 
 
 def told(outcome: object) -> str:
-    """An outcome as one line: its name, and the fields that say something."""
+    """Format an outcome as its class name and the fields that are set."""
     assert isinstance(outcome, msgspec.Struct)
     return " ".join([type(outcome).__name__, *_fields(outcome)])
 

@@ -1,4 +1,4 @@
-"""Appends that are decided together end as if each had been decided alone."""
+"""Appends that are applied as a batch must have the same effect as when they are applied individually."""
 
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -33,7 +33,7 @@ def plain(body: bytes, **more: object) -> c.Append:
 
 
 def prepared(before: str) -> Machine:
-    """Streams in the state that matters to an append: ``s`` is the one that is written to."""
+    """Return a machine whose stream ``s`` is in the named initial state."""
     made = Machine(turn_length=None)
     if before != "missing":
         origin = "o" if before == "fork" else "s"
@@ -58,8 +58,8 @@ BEFORE = st.sampled_from(["missing", "fresh", "written", "bounded", "fork", "hid
 @example("written", [plain(b"", close=True, producer=c.Producer("p", 0, 0)), plain(b"x")])
 @example("fresh", [plain(b"", close=True), plain(b"", close=True)])
 @example("bounded", [plain(b"xx"), plain(b"xx"), plain(b"x"), plain(b"x")])
-def test_a_run_is_its_appends_one_after_the_other(before: str, commands: list[c.Append]) -> None:
-    alone, together = prepared(before), prepared(before)
+def test_a_run_is_its_appends_one_after_the_other(initial_state: str, commands: list[c.Append]) -> None:
+    alone, together = prepared(initial_state), prepared(initial_state)
     expected = []
     woken = False
     batch = WriteBatch()
@@ -82,7 +82,7 @@ def test_a_run_is_its_appends_one_after_the_other(before: str, commands: list[c.
 
 
 def one_by_one(stored: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """With each append as if it was stored by itself."""
+    """Split each stored record into one record per append."""
     found = []
     for key, value in stored:
         if key[:1] == b"S" and key[15:16] == b"R":
@@ -116,7 +116,7 @@ MESSAGES = st.lists(st.lists(MESSAGE, min_size=1, max_size=3), min_size=1, max_s
 def test_a_fork_of_appends_that_came_together_is_one_of_each_by_itself(
     sent: list[bytes] | list[list[bytes]], pick: int, sub_offset: int
 ) -> None:
-    """How appends came to be in one entry must show nowhere."""
+    """The batching of appends into log entries must not be observable."""
     kind = TEXT if isinstance(sent[0], bytes) else "application/json"
     bodies = [each if isinstance(each, bytes) else b",".join(each) for each in sent]
     commands = [c.Append("s", kind, body, False, None, None) for body in bodies]

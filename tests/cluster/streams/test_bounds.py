@@ -1,4 +1,4 @@
-"""Bounds that the machine itself keeps, so that every replica keeps them alike."""
+"""Limits that the state machine enforces itself, so that all replicas enforce them identically."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def test_a_stream_remembers_so_many_producers() -> None:
         assert isinstance(produce(machine, number), Appended)
     assert produce(machine, MAX_PRODUCERS_PER_STREAM) == TooManyProducers(MAX_PRODUCERS_PER_STREAM)
     repeated = produce(machine, 0)
-    assert isinstance(repeated, Appended), "those it knows go on"
+    assert isinstance(repeated, Appended), "known producers can continue"
     assert repeated.duplicate
     assert isinstance(produce(machine, 0, seq=1), Appended)
     assert isinstance(machine.apply(c.Append("s", "text/plain", b"x", False, None, None)), Appended)
@@ -59,11 +59,11 @@ def test_a_stream_has_so_many_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [body for _, body in machine.read("f2", machine.found("f2")[1].head_offset)] == [b"fork"]
     for number in range(3):
         machine.apply(c.Delete(f"f{number}"))
-    assert machine.found("s")[1].stored == 0, "the last fork to go frees all"
+    assert machine.found("s")[1].stored == 0, "deleting the last fork frees all trimmed data"
 
 
 def test_a_message_to_fork_at_is_looked_for_only_so_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every replica looks for it, and applies nothing else meanwhile: seconds, for some of an append's 16 MiB."""
+    """Every replica runs the scan and applies nothing else meanwhile. Unlimited, it takes seconds for 16 MiB."""
     monkeypatch.setattr(forks, "MOST_STEPS", 7)
     machine = Machine(turn_length=None)
     json = "application/json"
@@ -74,7 +74,7 @@ def test_a_message_to_fork_at_is_looked_for_only_so_long(monkeypatch: pytest.Mon
 
     assert isinstance(fork("near", 3), Created)
     refused = fork("far", 4)
-    assert refused == ForkRefused("Stream-Fork-Sub-Offset", "lies behind too many small values within one append")
+    assert refused == ForkRefused("Stream-Fork-Sub-Offset", "requires scanning too many JSON values in one append")
 
 
 @pytest.mark.parametrize(("body", "fits"), [(b"", True), (b"x", True), (b"xx", False)])

@@ -1,4 +1,4 @@
-"""JSON mode (PROTOCOL 9.1) against Python's own ``json``, the slow and obvious way."""
+"""JSON mode (PROTOCOL 9.1), checked against the standard library's ``json`` as a reference."""
 
 import json
 from typing import Any, NoReturn
@@ -17,7 +17,7 @@ def join(messages: list[bytes]) -> bytes:
 
 
 def split(body: bytes) -> list[bytes]:
-    """The messages of a body, found by cutting its record after each."""
+    """Return the messages of a body by finding the end of each one in its record."""
     record = json_mode.record(body)
     ends = [0]
     while (end := cut_after(record, len(ends))) is not None and record:
@@ -32,7 +32,7 @@ VALUES = st.recursive(
     max_leaves=12,
 )
 SPACE = st.text(" \t\r\n", max_size=3).map(str.encode)
-# Text that is nearly JSON: pieces, in any order.
+# Fragments that are concatenated at random to produce almost valid JSON.
 PIECES = [b"[", b"]", b"{", b"}", b",", b":", b'"', b"\\", b"u", b"\\u", b"d83d", b"\\ud83d", b"\\udE00", b"\\u00e9"]
 PIECES += [b"0", b"1", b"-", b".", b"e", b"+", b"1e400", b"true", b"null", b"NaN", b"Infinity", b" ", b"\n", b"\t"]
 PIECES += ["é".encode(), "😀".encode(), b"\xef\xbb\xbf", b"\xed\xa0\x80", b"\xff", b"\x00", b'"a"', b"[]", b"/", b"'"]
@@ -53,7 +53,7 @@ def parsed(body: bytes) -> Any:
 
 
 def slow(body: bytes) -> list[Any] | None:
-    """The messages as values; None when it is not JSON."""
+    """Return the messages as parsed by the standard library, or None if the body is not JSON."""
     try:
         value = parsed(body)
     except ValueError:
@@ -66,12 +66,12 @@ def agrees(body: bytes) -> None:
     try:
         messages = split(body)
     except InvalidJson:
-        assert expected is None, f"refused, though Python reads {expected!r}"
+        assert expected is None, f"rejected, but the reference parses it as {expected!r}"
         return
     assert expected is not None, f"accepted as {messages!r}"
     assert repr([parsed(message) for message in messages]) == repr(expected)
     at = 0
-    for message in messages:  # each is a piece of what was sent, in order
+    for message in messages:  # Each message is a slice of the body, in order.
         at = body.index(message, at) + len(message)
         assert message == message.strip(b" \t\r\n")
     record = json_mode.record(body)
@@ -196,5 +196,5 @@ def test_a_character_or_an_escape_across_two_slices_is_one(monkeypatch: pytest.M
 
 
 def test_what_is_no_json_is_looked_through_once() -> None:
-    """A string without an end was looked for from each of its quotes: minutes for 200 KB, on every replica."""
+    """Regression: an unterminated string was rescanned from each quote, so 200 KB took minutes on every replica."""
     assert cut_after(b'"' + b'\\"' * 1_000_000, 1) == 2_000_001

@@ -1,4 +1,4 @@
-"""Random commands to the machine and to a model that copies: a fork is a copy, a page is a slice of a list."""
+"""Random commands checked against a simple model, in which a fork is a copy and a page is a list slice."""
 
 from dataclasses import dataclass, field
 from itertools import cycle, pairwise
@@ -28,13 +28,13 @@ PATHS = st.sampled_from(["a", "b", "c", "d", "e"])
 OWNERS = st.sampled_from([None, "x", "y"])
 BODIES = st.binary(min_size=1, max_size=5)
 OWN = st.tuples(BODIES, OWNERS)
-"""Of a fork."""
+"""The initial body and the owner of a fork."""
 PICK = st.integers(0, 1_000)
 
 
 @dataclass
 class Model:
-    """One stream: every byte, and which offset stands after how many bytes."""
+    """The model of one stream: its bytes, and the offset of each append boundary."""
 
     data: bytes = b""
     offsets: dict[int, Offset] = field(default_factory=lambda: {0: START})
@@ -44,37 +44,37 @@ class Model:
     source: "Model | None" = None
     forks: int = 0
     base: list[tuple[int, bytes]] = field(default_factory=list)
-    """What is left of appends that were compacted, by where it ends now."""
+    """The end position and body of each record that survived compaction."""
     upto: int = 0
-    """Those before were."""
+    """The end position of the compacted prefix."""
 
     @property
     def tail(self) -> Offset:
         return self.offsets[len(self.data)]
 
     def appends(self) -> list[tuple[int, bytes]]:
-        """What is to be read, by where it ends."""
+        """Return the end position and body of each readable append."""
         own = [(end, self.data[start:end]) for start, end in pairwise(sorted(self.offsets)) if end > self.upto]
         return [*self.base, *own]
 
     def offset_at(self, position: int) -> Offset:
-        """What is left has the generation of what was there."""
+        """Return the offset of a position. Compacted records take the generation of the data that they replaced."""
         return Offset(self.offsets[min(end for end in self.offsets if end >= position)].generation, position)
 
 
 class Streams(RuleBasedStateMachine):
-    """Every rule checks the answer; the invariant reads every stream from every offset it ever gave out."""
+    """Each rule checks its outcome, and the invariants read every stream from every offset it has issued."""
 
-    @initialize(turn_length=st.sampled_from([1, 2, 7, None]))
-    def begin(self, turn_length: int | None) -> None:
-        self.machine = Machine(turn_length)
+    @initialize(step_length=st.sampled_from([1, 2, 7, None]))
+    def begin(self, step_length: int | None) -> None:
+        self.machine = Machine(step_length)
         self.streams: dict[str, Model] = {}
         self.gone: dict[str, dict[Offset, bytes]] = {}
-        """Offsets of streams that were at a path before, and what stood before them."""
+        """By path, the offsets of deleted streams and the data that preceded each offset."""
 
     def stored(self, model: Model, body: bytes, offset: Offset) -> None:
         if body:
-            assert str(offset) > str(model.tail), "offsets grow as text (PROTOCOL 8)"
+            assert str(offset) > str(model.tail), "offsets must increase lexicographically (PROTOCOL 8)"
             model.data += body
             model.offsets[len(model.data)] = offset
         assert offset == model.tail
@@ -162,7 +162,7 @@ class Streams(RuleBasedStateMachine):
             self.forked(path, original, position + sub_offset, first, outcome)
 
     def room(self, model: Model, position: int) -> int:
-        """Bytes to the end of the append that follows a position."""
+        """Return the number of bytes from ``position`` to the next append boundary."""
         return next((end - position for end in sorted(model.offsets) if end > position), 0)
 
     def forked(self, path: str, original: Model, cut: int, own: bytes, outcome: object) -> None:
@@ -173,7 +173,7 @@ class Streams(RuleBasedStateMachine):
             model.base, model.upto = original.base, original.upto
         original.forks += 1
         self.streams[path] = model
-        if cut not in inherited:  # inside an append: a new offset, in the era of what surrounds it
+        if cut not in inherited:  # A fork point inside an append gets a new offset in that append's generation.
             after = next(offset for end, offset in sorted(original.offsets.items()) if end > cut)
             model.offsets[cut] = Offset(after.generation, cut)
         self.stored(model, own, outcome.next_offset)
@@ -192,7 +192,7 @@ class Streams(RuleBasedStateMachine):
 
     @rule(path=PATHS, pick=PICK, keeps=st.lists(st.integers(0, 5), min_size=1, max_size=4), moves=st.booleans())
     def compact(self, path: str, pick: int, keeps: list[int], moves: bool) -> None:
-        """Some of each append is left, from its end; which, the machine does not care."""
+        """Keep a suffix of each append. The state machine does not interpret the surviving bytes."""
         known = self.streams.get(path)
         if known is None:
             return
@@ -236,7 +236,7 @@ class Streams(RuleBasedStateMachine):
             self.collect(path)
 
     def collect(self, path: str) -> None:
-        """Forget a deleted stream that has no forks, and its source if that was all that kept it."""
+        """Drop a deleted stream that has no forks, and then its source if no other fork references it."""
         model = self.streams[path]
         if not model.deleted or model.forks:
             return
@@ -260,12 +260,12 @@ class Streams(RuleBasedStateMachine):
             gone = max(meta.freed, meta.own_start)
             if meta.forks:
                 gone = max(gone, meta.reach, *(gap.upto for gap in meta.gaps))
-            assert gone >= (meta.tail if meta.deleted else meta.head), "what nobody needs is gone"
+            assert gone >= (meta.tail if meta.deleted else meta.head), "unneeded records must be freed"
             assert meta.tail_offset == model.tail
             if meta.deleted:
-                continue  # Nobody reads it but its forks.
+                continue  # Only its forks can read it.
             texts = [str(model.offsets[end]) for end in sorted(model.offsets)]
-            assert texts == sorted(set(texts)), "offsets sort as the stream does, and none means two places"
+            assert texts == sorted(set(texts)), "offsets must be unique and sort in stream order"
             for end, offset in model.offsets.items():
                 if end < model.head:
                     assert self.machine.locate(path, offset) is Place.GONE, f"{path} {offset}"
@@ -285,7 +285,7 @@ class Streams(RuleBasedStateMachine):
                     own = offset in model.offsets.values()
                     assert own or self.machine.locate(path, offset) is not Place.BOUNDARY, f"{path} {offset}"
                     same = model.data[: offset.position] == before
-                    assert same or not own, f"{path} {offset} means other bytes now"
+                    assert same or not own, f"{path} {offset} now refers to different data"
 
     def teardown(self) -> None:
         if hasattr(self, "machine"):
@@ -293,7 +293,7 @@ class Streams(RuleBasedStateMachine):
             for path in list(self.streams):
                 self.machine.apply(c.Delete(path))
             self.machine.end_turn()
-            assert len(self.machine.stored()) <= 1, "deleting everything leaves the counters only"
+            assert len(self.machine.stored()) <= 1, "only the counters may remain after deleting all streams"
 
 
 TestStreams = Streams.TestCase

@@ -1,4 +1,4 @@
-"""Offsets as text (PROTOCOL 8): one form, sorted as the stream is."""
+"""The text form of offsets and its sort order (PROTOCOL 8)."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""The producer table (PROTOCOL 5.2.1) against the protocol's own pseudo code, written out slowly."""
+"""The producer rules (PROTOCOL 5.2.1), checked against a direct transcription of the protocol's pseudocode."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,7 +13,7 @@ BATCHES = st.lists(st.tuples(st.integers(0, 3), st.integers(0, 6)), max_size=40)
 
 
 class Slow:
-    """The protocol's validation logic, remembering every batch for ever."""
+    """The protocol's validation logic, with an unbounded history of batches."""
 
     def __init__(self) -> None:
         self.epoch: int | None = None
@@ -52,12 +52,12 @@ def test_any_sequence_of_batches_is_judged_as_the_protocol_says(batches: list[tu
 
 
 @given(st.integers(0, 200), st.integers(0, 220))
-def test_a_window_of_batches_is_remembered(stored: int, asked: int) -> None:
+def test_a_window_of_batches_is_remembered(stored: int, retried: int) -> None:
     slow, state = Slow(), None
     for seq in range(stored):
         state = producers.after(state, Producer("p", 0, seq), seq * 7)
         slow.store(0, seq * 7)
-    assert producers.judge(state, Producer("p", 0, asked)) == slow.judge(0, asked)
+    assert producers.judge(state, Producer("p", 0, retried)) == slow.judge(0, retried)
     assert state is None or len(state.ends) == min(stored, PRODUCER_WINDOW)
 
 

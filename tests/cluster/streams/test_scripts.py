@@ -1,4 +1,4 @@
-"""The stream machine's rules as scripts, each run in turns of several lengths, with the same output and disk."""
+"""State machine scripts. Each runs with several step lengths and must produce the same output and stored data."""
 
 from pathlib import Path
 
@@ -18,4 +18,4 @@ def test_script(path: Path, rewrite: bool) -> None:
         run_script(path, script.handle, rewrite=rewrite and turn_length == 1)
         script.end_turn(content_of_all=True)
         disks.append(script.stored())
-    assert all(disk == disks[0] for disk in disks), "how commands fall into turns must not show on disk"
+    assert all(disk == disks[0] for disk in disks), "the stored data must not depend on the step length"
