@@ -1,1 +1,1 @@
-"""The official conformance suite of the protocol, run unmodified."""
+"""Harness for the protocol's official conformance suite, which runs unmodified."""

@@ -1,4 +1,4 @@
-"""python -m tests.conformance [--url http://127.0.0.1:4437] [--runs N]: starts our server when no address is given."""
+"""Run the official conformance suite against a running server, or against a new one if no URL is given."""
 
 import argparse
 import contextlib
@@ -10,8 +10,8 @@ from tests.support.server_process import running_server
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.conformance", description=__doc__)
-    parser.add_argument("--url", help="base address of a running server, with the settings that runner.py has")
-    parser.add_argument("--runs", type=int, default=1, help="how often, one after another (default 1)")
+    parser.add_argument("--url", help="base URL of a running server that uses the SETTINGS in runner.py")
+    parser.add_argument("--runs", type=int, default=1, help="number of consecutive runs (default 1)")
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:
         url = options.url or stack.enter_context(running_server(**runner.SETTINGS)).url

@@ -1,6 +1,6 @@
-// Counts what really ran. Vitest's own JSON report calls the tests under a failed hook "skipped" and the run may
-// still look green, so every error of a module, a suite or a hook is counted here as a failure of its own.
-// One JSON object a line, written as it happens: a run that is cut off still tells what failed.
+// Vitest's JSON reporter marks the tests under a failed hook as "skipped", so a broken run can look successful. This
+// reporter records every module, suite and hook error as a failure. It writes one JSON object per line immediately, so
+// that an interrupted run still reports its failures.
 import { appendFileSync } from "node:fs"
 
 const write = (record) => appendFileSync(process.env.CONFORMANCE_REPORT, JSON.stringify(record) + `\n`)
@@ -15,13 +15,13 @@ export default class Reporter {
   onTestRunEnd(modules, unhandled, reason) {
     const states = {}
     const count = (state) => (states[state] = (states[state] ?? 0) + 1)
-    const broken = (name, errors) => errors.length > 0 && write({ kind: `error`, name, error: text(errors) })
+    const reportErrors = (name, errors) => errors.length > 0 && write({ kind: `error`, name, error: text(errors) })
     for (const module of modules) {
-      broken(module.moduleId, module.errors())
-      for (const suite of module.children.allSuites()) broken(suite.fullName, suite.errors())
+      reportErrors(module.moduleId, module.errors())
+      for (const suite of module.children.allSuites()) reportErrors(suite.fullName, suite.errors())
       for (const test of module.children.allTests()) count(test.result().state)
     }
-    broken(`outside of any test`, unhandled)
+    reportErrors(`unhandled error`, unhandled)
     write({ kind: `end`, reason, modules: modules.length, states })
   }
 }

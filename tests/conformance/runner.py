@@ -1,4 +1,4 @@
-"""Runs the official suite in Vitest and counts, truly, what passed."""
+"""Runner for the official suite, with a strict count of the tests that passed."""
 
 import dataclasses
 import json
@@ -15,14 +15,14 @@ from tests.support import npm
 HERE = Path(__file__).parent
 EXPECTED = 338
 SETTINGS = {"long_poll_timeout": "500ms", "webhooks_allow": "http://127.0.0.1:*"}
-"""Of the server that is looked at. The suite's webhooks are on this machine."""
+"""Settings that the server under test needs. The suite's webhook receivers listen on loopback."""
 LIMIT = 900.0
 OFFICIAL = HERE / "suite.test.mjs"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Outcome:
-    """What one run came to. Green only when exactly the expected tests ran and passed and nothing else broke."""
+    """The result of one run. It is green only if exactly the expected number of tests passed, with no other errors."""
 
     expected: int
     passed: int
@@ -42,7 +42,7 @@ class Outcome:
 
 
 def run(url: str, *, suite: Path = OFFICIAL, expected: int = EXPECTED, limit: float = LIMIT) -> Outcome:
-    """Run a suite (the official one unless a test of this harness gives another) against a server."""
+    """Run a suite against a server. Only the harness's own tests pass a suite other than the official one."""
     began = time.monotonic()
     if silent := _absent(url):
         return Outcome(expected, 0, 1, 0, (silent,), (), time.monotonic() - began)
@@ -57,9 +57,9 @@ def run(url: str, *, suite: Path = OFFICIAL, expected: int = EXPECTED, limit: fl
 
 
 def _absent(url: str) -> str:
-    """Why nothing can be tested there, or nothing: any HTTP answer will do."""
+    """Return an error message if the server is unreachable, or an empty string after any HTTP response."""
     try:
-        urllib.request.urlopen(f"{url}/v1/stream/is-anybody-there", timeout=10).close()
+        urllib.request.urlopen(f"{url}/v1/stream/probe", timeout=10).close()
     except urllib.error.HTTPError as answer:
         answer.close()
     except OSError as error:
@@ -68,7 +68,7 @@ def _absent(url: str) -> str:
 
 
 def _vitest(command: list[str], env: dict[str, str], folder: Path, limit: float) -> list[str]:
-    """Run Vitest in a session of its own, so that its workers end with it. Answers what went wrong with the run."""
+    """Run Vitest and return its process-level errors. It gets its own session so that its workers can be killed."""
     child = subprocess.Popen(
         command,
         cwd=folder,
@@ -84,12 +84,12 @@ def _vitest(command: list[str], env: dict[str, str], folder: Path, limit: float)
     except subprocess.TimeoutExpired:
         os.killpg(child.pid, signal.SIGKILL)
         said, _ = child.communicate()
-        return [f"the suite did not end within {limit:g} s\n{said[-2_000:]}"]
+        return [f"the suite did not finish within {limit:g} s\n{said[-2_000:]}"]
     except BaseException:
         os.killpg(child.pid, signal.SIGKILL)
         child.communicate()
         raise
-    return [f"vitest ended with {child.returncode}\n{said[-2_000:]}"] if child.returncode else []
+    return [f"vitest exited with code {child.returncode}\n{said[-2_000:]}"] if child.returncode else []
 
 
 def _outcome(records: list[dict], problems: list[str], expected: int, seconds: float) -> Outcome:
@@ -97,16 +97,16 @@ def _outcome(records: list[dict], problems: list[str], expected: int, seconds: f
     broken = [f"{record['name']}\n{record['error']}" for record in records if record["kind"] == "error"]
     failed = [f"{test['name']}\n{test['error']}" for test in tests if test["state"] not in {"passed", "skipped"}]
     end = next((record for record in records if record["kind"] == "end"), None)
-    # The end record counts every test that was collected, also those no result was reported for.
+    # The end record counts every collected test, including those without a reported result.
     states = end["states"] if end else {}
     ran = {state: sum(test["state"] == state for test in tests) for state in ("passed", "failed", "skipped")}
     notes = []
     if end is None:
         notes.append("the runner never reported the end of the run")
     elif states.get("passed", 0) != ran["passed"] or end["reason"] == "interrupted":
-        notes.append(f"the runner's own totals disagree: {states}, reason {end['reason']}")
+        notes.append(f"the runner's totals do not match its test results: {states}, reason {end['reason']}")
     if ran["passed"] != expected:
-        notes.append(f"{ran['passed']} tests passed; exactly {expected} must")
+        notes.append(f"{ran['passed']} tests passed, expected exactly {expected}")
     skipped = max(ran["skipped"], states.get("skipped", 0) + states.get("pending", 0))
     if skipped:
         notes.append(f"{skipped} tests were skipped")

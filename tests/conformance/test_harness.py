@@ -1,4 +1,4 @@
-"""The harness is red whenever the suite was not wholly green. Each of these has passed for green in some harness."""
+"""The harness must fail unless the whole suite passes. Other harnesses have reported each of these cases as a pass."""
 
 import http.server
 import threading
@@ -15,30 +15,30 @@ pytestmark = pytest.mark.nightly(part="conformance")
 IMPORT = 'import { afterAll, beforeAll, describe, expect, test } from "vitest"\n'
 PASSES = 'test("passes", () => { expect(1).toBe(1) })\n'
 RED = {
-    "nothing runs": ("", 0),
-    "a file with no tests": ("export const nothing = 1\n", 0),
-    "a test fails": (PASSES + 'test("fails", () => { expect(1).toBe(2) })\n', 1),
-    "a test is skipped": (PASSES + 'test.skip("skipped", () => {})\n', 1),
-    "a test is left to do": (PASSES + 'test.todo("later")\n', 1),
-    "one too few": (PASSES, 2),
-    "one too many": (PASSES + PASSES.replace("passes", "passes too"), 1),
-    "a hook before fails": (
+    "empty suite": ("", 0),
+    "file without tests": ("export const nothing = 1\n", 0),
+    "failing test": (PASSES + 'test("fails", () => { expect(1).toBe(2) })\n', 1),
+    "skipped test": (PASSES + 'test.skip("skipped", () => {})\n', 1),
+    "unimplemented test": (PASSES + 'test.todo("later")\n', 1),
+    "too few tests": (PASSES, 2),
+    "too many tests": (PASSES + PASSES.replace("passes", "passes too"), 1),
+    "beforeAll fails": (
         'describe("s", () => { beforeAll(() => { throw new Error("hook") })\n' + PASSES + "})\n",
         1,
     ),
-    "a hook after fails": ('describe("s", () => { afterAll(() => { throw new Error("hook") })\n' + PASSES + "})\n", 1),
-    "the file does not load": ('throw new Error("load")\n' + PASSES, 0),
-    "an error nobody awaits": (
+    "afterAll fails": ('describe("s", () => { afterAll(() => { throw new Error("hook") })\n' + PASSES + "})\n", 1),
+    "load error": ('throw new Error("load")\n' + PASSES, 0),
+    "unhandled rejection": (
         'test("passes", async () => { Promise.reject(new Error("lost")); await new Promise((r) => setTimeout(r)) })\n',
         1,
     ),
-    "it never ends": ('test("hangs", () => new Promise(() => {}), 0)\n', 1),
+    "hanging test": ('test("hangs", () => new Promise(() => {}), 0)\n', 1),
 }
 
 
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:
-    """Any server at all: the suites here make no requests."""
+    """Yield the URL of a dummy server. The suites in this module send no requests."""
     with http.server.HTTPServer((LOOPBACK, 0), http.server.BaseHTTPRequestHandler) as server:
         server.RequestHandlerClass.log_message = lambda *_: None  # type: ignore[method-assign]
         thread = threading.Thread(target=server.serve_forever)
@@ -57,7 +57,7 @@ def suite(folder: Path, text: str) -> Path:
 @pytest.mark.parametrize("name", RED)
 def test_red(name: str, tmp_path: Path, url: str) -> None:
     text, expected = RED[name]
-    limit = 5 if name == "it never ends" else 60
+    limit = 5 if name == "hanging test" else 60
     outcome = runner.run(url, suite=suite(tmp_path, text), expected=expected, limit=limit)
     assert not outcome.green
     assert outcome.problems

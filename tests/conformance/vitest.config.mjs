@@ -7,7 +7,7 @@ export default defineConfig({
     exclude: [],
     passWithNoTests: false,
     retry: 0,
-    // The default is 5 s, of which one test (it compares 100 KiB byte by byte) takes four where others work, too.
+    // The default of 5 s is too tight: one test compares 100 KiB byte by byte and takes 4 s on a busy machine.
     testTimeout: 120_000,
     allowOnly: false,
     reporters: [`./reporter.mjs`],

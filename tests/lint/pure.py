@@ -41,11 +41,11 @@ PURE_MODULES = frozenset(
 PURE_DEFINITIONS = {
     f"{CLUSTER}.features.subscriptions.signing": "StoredKey Key",
     f"{CLUSTER}.http_api.pages": "response listing",
-    f"{CLUSTER}.transport.connection": "frame payloads said heard Frames",
-    f"{CLIENT}.cli.admin": "archive",
-    f"{CLIENT}.cli.bench": "as_text as_json",
-    f"{CLIENT}.cli.import_export": "default_format exported Importer",
-    f"{CLIENT}.cli.output": "printable table",
+    f"{CLUSTER}.transport.connection": "encode_frame encode_payload_frames encode_hello decode_hello FrameDecoder",
+    f"{CLIENT}.cli.admin": "build_bundle",
+    f"{CLIENT}.cli.bench": "format_table format_json",
+    f"{CLIENT}.cli.import_export": "default_format encode_page RecordDecoder",
+    f"{CLIENT}.cli.output": "printable format_table_lines",
     f"{CLIENT}.streams.producer": "ProducerConfig Accumulator",
     f"{CLIENT}.transport.grpc.codec": (
         "encode_create encode_append encode_write decode_write decode_create decode_head decode_list decode_page "

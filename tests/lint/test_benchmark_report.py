@@ -1,4 +1,4 @@
-"""The pure half of the benchmarks: what is judged, and how it is told."""
+"""Tests of the benchmark report: verdicts, tables, plots and trend estimates."""
 
 from pathlib import Path
 

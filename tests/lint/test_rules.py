@@ -24,7 +24,7 @@ def test_all_names_listed_as_pure_exist() -> None:
 RAFT = f"cluster/{CLUSTER}/raft/core.py"
 PARTLY_PURE = f"client/{CLIENT}/cli/admin.py"
 VIOLATIONS: list[tuple[Rule, str, str]] = [
-    (rules.pure_code_does_no_io, PARTLY_PURE, "import os\ndef archive(): helper()\ndef helper(): os.getpid()"),
+    (rules.pure_code_does_no_io, PARTLY_PURE, "import os\ndef build_bundle(): helper()\ndef helper(): os.getpid()"),
     (rules.pure_code_does_no_io, RAFT, "import asyncio"),
     (rules.pure_code_does_no_io, RAFT, "from random import Random"),
     (rules.pure_code_does_no_io, RAFT, "import os.path"),
@@ -70,7 +70,7 @@ VALID = [
     (RAFT, "from collections.abc import Mapping\nA: Mapping[str, int] = {}\n__all__ = ['A']\nB = (1, *sorted({2}))"),
     (RAFT, "def f(a: frozenset[str]) -> int:\n    return len(a) + sum(1 for x in sorted(a | {''}) if x in a)"),
     (RAFT, "class A:\n    a: list[int] = []\n    def f(self):\n        a = []\n        return [b for b in a]"),
-    (PARTLY_PURE, "import os\ndef archive(): pass\ndef other(): os.getpid()"),
+    (PARTLY_PURE, "import os\ndef build_bundle(): pass\ndef other(): os.getpid()"),
     (f"cluster/{CLUSTER}/common/clock.py", "import time"),
     ("README.md", "GET https://example.com/v1/home/ and ./wo" + "rk/x, mktemp XXXXXX"),
 ]

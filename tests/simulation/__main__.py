@@ -1,28 +1,28 @@
-"""``python -m tests.simulation --seed 7`` replays one with all that happened; ``--seeds 200 --from 1000`` runs many."""
+"""Run the cluster simulation: replay one seed with a trace, or run many seeds and report their coverage."""
 
 import argparse
 import subprocess
 import sys
 import time
 
-from tests.simulation import runs
+from tests.simulation import runner
 from tests.simulation.world import Result, run
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
-    parser.add_argument("--seed", type=int, help="replay this one, and show what happened")
-    parser.add_argument("--seeds", type=int, default=200, help="how many (%(default)s)")
-    parser.add_argument("--from", dest="first", default="0", help="the first; 'commit': drawn from the commit's hash")
-    parser.add_argument("--processes", type=int, help="how many at a time; as many as there are cores")
-    parser.add_argument("--first-failure", action="store_true", help="stop there")
+    parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
+    parser.add_argument("--seeds", type=int, default=200, help="number of seeds to run (default %(default)s)")
+    parser.add_argument("--from", dest="first", default="0", help="first seed, or 'commit' to derive it from HEAD")
+    parser.add_argument("--processes", type=int, help="number of worker processes (default: one per core)")
+    parser.add_argument("--first-failure", action="store_true", help="stop at the first seed with a violation")
     asked = parser.parse_args()
     if asked.seed is not None:
         return replay(asked.seed)
     first = from_commit() if asked.first == "commit" else int(asked.first)
     print(f"seeds {first} to {first + asked.seeds - 1}", flush=True)
-    summary, begun, last = runs.Summary(), time.monotonic(), time.monotonic()
-    for result in runs.many(range(first, first + asked.seeds), asked.processes):
+    summary, begun, last = runner.Summary(), time.monotonic(), time.monotonic()
+    for result in runner.many(range(first, first + asked.seeds), asked.processes):
         summary.add(result)
         if result.wrong:
             print(failure(result), flush=True)
@@ -38,7 +38,7 @@ def main() -> int:
 
 
 def from_commit() -> int:
-    """A number that each commit has for itself, so that all of them together try many seeds."""
+    """Derive the first seed from the commit hash, so that successive commits cover different seeds."""
     head = subprocess.run(["git", "rev-parse", "HEAD"], capture_output=True, text=True, check=True).stdout
     return int(head[:8], 16) % 10**8
 
@@ -50,7 +50,7 @@ def failure(result: Result) -> str:
 
 
 def replay(seed: int) -> int:
-    runs.prepare()
+    runner.prepare()
     result = run(seed, traces=True)
     print("\n".join(result.trace))
     for mark, count in sorted(result.marks.items()):
@@ -59,7 +59,7 @@ def replay(seed: int) -> int:
         f"seed {seed}: {result.nodes} nodes, {result.acked} acknowledged writes, {result.faults} faults, "
         f"{result.simulated_s:.1f} simulated seconds, digest {result.digest:08x}"
     )
-    print(failure(result) if result.wrong else "no violation")
+    print(failure(result) if result.wrong else "no violations")
     return 1 if result.wrong else 0
 
 

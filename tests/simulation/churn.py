@@ -1,4 +1,4 @@
-"""Nodes that come, go and move, disks that are wiped or damaged, and snapshots that are cut short."""
+"""Faults that change the membership, move nodes, wipe or corrupt disks, and interrupt snapshots."""
 
 import asyncio
 import contextlib
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 __all__ = ["KINDS"]
 
 FEWEST, MOST = 3, 6
-"""Nodes at a time; the most are there only while one takes another's place."""
+"""Limits of the cluster size. The maximum is reached only while a node is being replaced."""
 ASKS_S = 10.0
-"""An operator waits so long for an answer, then looks again."""
+"""Timeout of an operator's membership request."""
 
 
 async def ask_for(world: "World", wish: Asked) -> bool:
-    """As an operator does, of any node; whether it is done for sure."""
+    """Send a membership change to a random node, as an operator would. Return whether it was confirmed."""
     life = world.faults.random.choice(world.nodes).serving
     if life is None:
         return False
@@ -41,7 +41,7 @@ async def ask_for(world: "World", wish: Asked) -> bool:
 
 
 def add(faults: Faults) -> Node:
-    """A node of a name that nobody has, told of some that there are."""
+    """Start a node with a new name that joins through a random subset of the existing nodes."""
     world = faults.world
     told = faults.random.sample(world.nodes, faults.random.randint(1, len(world.nodes)))
     node = world.add([each.address for each in told])
@@ -50,28 +50,28 @@ def add(faults: Faults) -> Node:
 
 
 @fault(6)
-async def coming_and_going(faults: Faults) -> None:
-    """An empty node joins; or, if there are many, a member is removed, perhaps the leader, and ends a moment later."""
+async def cluster_resize(faults: Faults) -> None:
+    """Add an empty node, or remove a member (possibly the leader) and stop it shortly afterwards."""
     world, random, few = faults.world, faults.random, len(faults.world.nodes) < MOST - 1
     if few and random.random() < (0.5 if len(world.nodes) > FEWEST else 1.0):
-        world.marks["comes"] += 1
+        world.marks["node added"] += 1
         add(faults)
         return
     node = faults.node()
     if not world.may_lose(node):
-        return  # An operator looks how the others are.
+        return  # An operator would first check that the other members are healthy.
     world.leaving.add(node.name)
     for _ in range(4):
         if node in world.nodes and len(world.nodes) > FEWEST and await ask_for(world, Remove(node.name)):
-            world.marks["goes"] += 1
+            world.marks["node removed"] += 1
             faults.later(random.uniform(0.0, 2.0), lambda: world.retire(node))
             return
         await asyncio.sleep(random.uniform(0.2, 1.0))
 
 
 @fault(3)
-async def replace(faults: Faults) -> None:
-    """The machine of one node is gone for good, and another one is put in its place."""
+async def replace_node(faults: Faults) -> None:
+    """Destroy a node permanently, add a new one, and remove the old one from the membership."""
     world, node = faults.world, faults.node()
     if len(world.nodes) >= MOST or not world.may_lose(node):
         return
@@ -80,23 +80,23 @@ async def replace(faults: Faults) -> None:
     for _ in range(10):
         await asyncio.sleep(faults.random.uniform(0.2, 1.5))
         if node not in world.nodes or node.life is not None:
-            return  # It went otherwise, or somebody started it again.
+            return  # Another fault has retired or restarted the node.
         if await ask_for(world, Remove(node.name)):
-            world.marks["replaced"] += 1
+            world.marks["node replaced"] += 1
             world.retire(node)
             return
 
 
 def lose(faults: Faults, node: Node) -> None:
-    """All that it had."""
+    """Crash the node and erase its data directory."""
     faults.world.end(node, power=faults.random.random() < 0.5)
-    faults.world.note(node.name, "is wiped")
+    faults.world.note(node.name, "disk wiped")
     node.wipe()
 
 
 @fault(3)
 async def wiped_disk(faults: Faults) -> None:
-    """A node comes back with an empty directory."""
+    """Restart a node with an empty data directory."""
     node = faults.node()
     if faults.world.may_lose(node):
         lose(faults, node)
@@ -104,20 +104,20 @@ async def wiped_disk(faults: Faults) -> None:
 
 
 @fault(3)
-async def damaged_disk(faults: Faults) -> None:
-    """Something of what a node wrote is not there any more, or another thing is."""
+async def corrupt_disk(faults: Faults) -> None:
+    """Restart a node with one stored value corrupted."""
     world, node = faults.world, faults.node()
     if not world.may_lose(node):
         return
     world.end(node, power=faults.random.random() < 0.5)
     if node.identity is not None and node.identity.begun and node.disk.damage():
-        world.note(node.name, f"is damaged: {node.disk.bad}")
+        world.note(node.name, f"disk corrupted: {node.disk.bad}")
     await faults.lasts(faults.random.uniform(0.05, 1.0), lambda: world.start(node))
 
 
 @fault(1)
-async def move(faults: Faults) -> None:
-    """A node listens elsewhere from now on; nobody else moves while it has not told."""
+async def new_address(faults: Faults) -> None:
+    """Restart a node on a new peer address. Only one node moves at a time, so that it can announce the change."""
     world, node = faults.world, faults.node()
     if world.moving or not all(each.identity is not None and each.identity.begun for each in world.nodes):
         return
@@ -132,9 +132,9 @@ async def move(faults: Faults) -> None:
 
 @fault(6)
 async def broken_snapshot(faults: Faults) -> None:
-    """Somebody needs a snapshot; while it is on its way, who sends it ends, or who gets it, or the connection."""
+    """Force a snapshot transfer, then reset its connection or crash its sender or receiver."""
     world, random, node = faults.world, faults.random, faults.node()
-    log_compaction.RETAINED_LOG_BYTES = min(1_500, log_compaction.RETAINED_LOG_BYTES)  # Until this seed is over.
+    log_compaction.RETAINED_LOG_BYTES = min(1_500, log_compaction.RETAINED_LOG_BYTES)  # Restored after the run.
     await asyncio.sleep(random.uniform(0.1, 1.0))
     if len(world.nodes) < MOST - 1:
         add(faults)
@@ -145,7 +145,7 @@ async def broken_snapshot(faults: Faults) -> None:
         ends = await asyncio.wait_for(world.observer.next_chunk(), 10)
         await asyncio.sleep(random.choice((0.0, 0.01, 0.2)) * random.random())
         sender, receiver = (world.named(name) for name in ends)
-        world.marks["snapshot cut short"] += 1
+        world.marks["snapshot interrupted"] += 1
         match random.randrange(3):
             case 0:
                 world.network.break_off(ends)

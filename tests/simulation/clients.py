@@ -1,5 +1,4 @@
-"""What clients do: write through any node, read, follow; and what they were told, as ``tests.support.history`` wants
-it."""
+"""Simulated clients that write and read through any node and record a history for the checker."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -23,7 +22,7 @@ TEXT = "text/plain"
 PLAIN = tuple(f"s{number}" for number in range(5))
 AGAIN = ("again0", "again1")
 WINDOWS = {"ttl1": 1, "ttl2": 2, "ttl3": 3}
-"""Paths of streams with a sliding window, and its seconds."""
+"""TTL in seconds of each stream that has one, by path."""
 CLOSING = tuple(f"c{number}" for number in range(4))
 RETRY_FOR_S = 20.0
 REFUSED: dict[type, str] = {
@@ -41,7 +40,7 @@ REFUSED: dict[type, str] = {
 
 
 class Client:
-    """One after the other, at whatever node."""
+    """A client that performs random operations in sequence, mostly through one preferred node."""
 
     def __init__(self, world: "World", number: int, random: Random) -> None:
         self.world, self.name, self.random = world, f"w{number}", random
@@ -49,9 +48,9 @@ class Client:
         self.pause_s = random.choice((0.1, 0.2, 0.4))
         self.count = 0
         self.known: dict[str, str] = {}
-        """Where each stream was seen to end."""
+        """Last observed tail offset, by path."""
         self.producers: dict[str, tuple[int, int]] = {}
-        """Epoch and next sequence."""
+        """Producer epoch and next sequence number, by path."""
         self.patience_s = random.choice((1.0, 2.0, 4.0, 15.0))
 
     async def run(self) -> None:
@@ -72,7 +71,7 @@ class Client:
             await self.world.goes_on.wait()
             await self.random.choices(todo, weights)[0]()
 
-    # ------------------------------------------------------------------------------------------------------- asking
+    # ------------------------------------------------------------------------------------------------------ requests
 
     def life(self) -> Life | None:
         if self.home not in self.world.nodes:
@@ -81,7 +80,7 @@ class Client:
         return node.serving
 
     async def once(self, op: Op, what: What, life: Life | None, after_s: float = 0.0) -> Any:
-        """Ask one node; BrokenConnection when nobody knows what became of it."""
+        """Send one request to one node. Raise ``BrokenConnection`` on a timeout or crash: the outcome is unknown."""
         if life is None:
             raise ConnectionRefusedError
         back_s = self.random.uniform(0.0001, 0.001)
@@ -93,7 +92,7 @@ class Client:
             timer.cancel()
 
     async def until_done(self, what: What) -> Any:
-        """Ask until there is an answer: what is asked may be done twice, and is not in the history."""
+        """Retry a request until it gets a response. It may be applied twice, and is not recorded in the history."""
         while True:
             try:
                 return await self.once(None, what, self.life())  # type: ignore[arg-type]
@@ -105,7 +104,14 @@ class Client:
         return self.world.history.add(op)
 
     async def do(self, op: Op, what: What, *, retried: bool = False, unsure: bool = False) -> Any:
-        """Ask until it is known what became of it, if it may be asked again; ``unsure``: it may have been done."""
+        """Send a request, record its outcome in ``op``, and return the response, or None if there was none.
+
+        Args:
+            op: The history record to complete.
+            what: The call to make on the node.
+            retried: Retry failed attempts for up to ``RETRY_FOR_S``.
+            unsure: An earlier attempt may already have been applied.
+        """
         until = self.world.loop.now_s + RETRY_FOR_S
         while True:
             life = self.life()
@@ -115,7 +121,7 @@ class Client:
             except (BrokenConnection, OutcomeUnknown):
                 unsure = True
             except (ConnectionRefusedError, ClusterError) as error:
-                self.world.marks["refused"] += isinstance(error, ClusterError)
+                self.world.marks["request rejected"] += isinstance(error, ClusterError)
             else:
                 self.settle(op, outcome, unsure=unsure)
                 return outcome
@@ -128,7 +134,7 @@ class Client:
             await asyncio.sleep(self.random.uniform(0.02, 0.3))
 
     def settle(self, op: Op, outcome: Any, *, unsure: bool = False) -> None:
-        """Write down the answer."""
+        """Record a response in ``op``."""
         op.answered = self.world.now()
         match outcome:
             case outcomes.Created(existed=existed, next_offset=next_offset):
@@ -151,7 +157,7 @@ class Client:
                 self.known[op.path] = op.next
         elif op.why == "gone":
             self.known.pop(op.path, None)
-            self.world.marks["expired"] += op.path in WINDOWS
+            self.world.marks["stream expired"] += op.path in WINDOWS
 
     # ------------------------------------------------------------------------------------------------------- actions
 
@@ -167,7 +173,7 @@ class Client:
         )
 
     async def append(self) -> None:
-        """Never sent again."""
+        """Append without a producer, and therefore without retries."""
         await self.append_to(self.path())
 
     async def append_to(self, path: str) -> None:
@@ -176,7 +182,7 @@ class Client:
         await self.do(op, lambda streams: streams.append(command))
 
     async def burst(self) -> None:
-        """As of many clients at once; there is no order between them."""
+        """Send several concurrent appends in no particular order, as independent clients would."""
         paths = [self.path() for _ in range(self.random.randint(3, 12))]
         await asyncio.gather(*(self.append_to(path) for path in paths))
 
@@ -202,7 +208,7 @@ class Client:
             self.producers[op.path] = epoch + 1, 0
 
     async def pipeline(self) -> None:
-        """Several batches at one node, without waiting: it keeps their order."""
+        """Pipeline several producer batches to one node, which must preserve their order."""
         path, life = self.random.choice(PLAIN), self.life()
         batches = [self.batch(path) for _ in range(self.random.randint(2, 5))]
         gap_s = self.random.choice((1e-6, 0.003, 0.02))
@@ -223,14 +229,14 @@ class Client:
                 self.settle(op, result)
                 continue
             if isinstance(result, outcomes.ProducerGap) and in_order and op is not batches[0][0]:
-                self.world.wrong.append(f"{path}: batch {op.producer} came before the one sent before it")
+                self.world.wrong.append(f"{path}: pipelined batch {op.producer} overtook its predecessor")
             in_order = False
             if isinstance(result, outcomes.NotFound | outcomes.SoftDeleted):
                 self.settle(op, result)
                 self.after_batch(op)
                 continue
             if op.producer is not None and op.producer[1] != self.producers.get(path, (0, 0))[0]:
-                op.answered = self.world.now()  # An earlier batch was given up: this one's turn never comes.
+                op.answered = self.world.now()  # An earlier batch was abandoned, so this one can never be in sequence.
                 broken = isinstance(result, BrokenConnection | OutcomeUnknown)
                 op.outcome, op.why = ("unknown", "") if broken else ("refused", "not now")
                 continue
@@ -282,7 +288,7 @@ class Client:
 
 
 class Rusher(Client):
-    """Sends nothing but batches one behind the other, whenever ``World.rush_until_s`` has it."""
+    """A client that only pipelines producer batches, and only until ``World.rush_until_s``."""
 
     async def run(self) -> None:
         while not self.world.resting:

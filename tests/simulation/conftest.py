@@ -1,4 +1,4 @@
-"""What tests of simulated worlds share."""
+"""Fixtures for the simulation tests."""
 
 import gc
 import warnings
@@ -8,8 +8,8 @@ import pytest
 
 
 @pytest.fixture(autouse=True)
-def no_world_is_left() -> Iterator[None]:
-    """Coroutines that a killed node never began warn when they are collected; that would fail whatever test runs."""
+def collect_abandoned_coroutines() -> Iterator[None]:
+    """Collect the unstarted coroutines of killed nodes now, so that their warnings cannot fail a later test."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
         yield

@@ -1,4 +1,4 @@
-"""A disk whose syncs take as long as they are told to, that forgets what was not synced, and that may go bad."""
+"""Simulated disk with configurable fsync latency, loss of unsynced writes, and corruption."""
 
 import asyncio
 from collections import deque
@@ -18,7 +18,7 @@ USUAL_SYNC_S = (0.0003, 0.002)
 
 
 class SimKv(MemoryKv):
-    """What one process sees of its disk: every write at once."""
+    """One process's view of its disk. Writes are visible immediately, before they are durable."""
 
     def __init__(self, disk: "NodeDisk") -> None:
         super().__init__()
@@ -28,28 +28,28 @@ class SimKv(MemoryKv):
 
     def write(self, batch: WriteBatch) -> None:
         disk = self._disk
-        assert disk.kv is self, "a process that ended writes"
+        assert disk.kv is self, "write by a dead process"
         if disk.refuses or (disk.refuses_some and disk.random.random() < disk.refuses_some):
             raise WriteStalled
-        assert not disk.flushing, "a write came between the sync before a flush and its end"
+        assert not disk.flushing, "write during an fsync that precedes a flush"
         disk.watch(len(disk.batches), batch)
         super().write(batch)
         disk.batches.append(batch)
         disk.unflushed += batch.size
 
     def sync(self) -> int:
-        raise AssertionError("the simulated disk syncs")
+        raise AssertionError("fsync must go through SimDisk")
 
     def flush_due(self) -> bool:
         return self._disk.unflushed > self._disk.flush_bytes
 
     def whole(self) -> Iterator[tuple[bytes, bytes]]:
-        """All of DATA as it was written."""
+        """Return all pairs of the DATA column family as they were written, ignoring injected corruption."""
         return MemoryKv.scan(self, Family.DATA, b"", b"\xff")
 
 
 class DamagedKv(SimKv):
-    """Some of what is there is not what was written: a log entry comes with a bit flipped, all else not at all."""
+    """A store with corrupt values: a log entry is returned with a flipped bit, and any other value raises."""
 
     def get(self, family: Family, key: bytes) -> bytes | None:
         value = super().get(family, key)
@@ -77,41 +77,41 @@ class DamagedKv(SimKv):
 
 
 class NodeDisk:
-    """The disk of one node, through all its lives; ``kv`` is what the present one sees."""
+    """A node's disk, which survives restarts. ``kv`` is the running process's view of it."""
 
     def __init__(self, random: Random, watch: Seen) -> None:
         self.random = random
         self.watch = watch
         self.batches: list[WriteBatch] = []
-        """All that is written, in order; all in front of ``durable`` survives everything."""
+        """All written batches, in order. The first ``durable`` of them survive a power loss."""
         self.durable = 0
         self.bad: set[tuple[Family, bytes]] = set()
-        """Keys whose values went bad; what is written anew is well again."""
+        """Keys whose values are corrupt. Overwriting or deleting a key repairs it."""
         self.kv: SimKv | None = None
         self.sync_s = USUAL_SYNC_S
-        """A sync takes between the two."""
+        """Minimum and maximum duration of an fsync."""
         self.stalled = 0
-        """How many faults want that no sync ends ..."""
+        """Number of active faults that keep fsyncs from completing."""
         self.refuses = False
-        """... and no write is taken ..."""
+        """Whether every write raises ``WriteStalled``."""
         self.refuses_some = 0.0
-        """... or this share of them."""
+        """Probability that a write raises ``WriteStalled``."""
         self.fails = False
-        """The next sync fails."""
+        """Whether the next fsync fails."""
         self.flushing = False
         self.unflushed = 0
         self.flush_bytes = 10**9
         self.flushes = 0
 
     def open(self) -> SimKv:
-        """A process starts on what is there, which is durable then: recovery writes it into table files."""
+        """Open the store for a new process. Recovery flushes existing writes to SST files, making them durable."""
         self.durable = len(self.batches)
         self.kv = DamagedKv(self) if self.bad else SimKv(self)
         self.flushing, self.unflushed = False, 0
         return self.kv
 
     def shown(self) -> int | None:
-        """All that a process shows, whatever the install epoch, by its CRC; None: there is no process."""
+        """Return a CRC of the visible data, independent of the install epoch, or None if no process is running."""
         if self.kv is None:
             return None
         pairs = list(self.kv.whole())
@@ -124,11 +124,11 @@ class NodeDisk:
         return crc32(b"".join(shown))
 
     def kill(self) -> None:
-        """The process ends: what it wrote is with the kernel, and stays."""
+        """Simulate a process crash. All writes survive in the kernel's page cache."""
         self.kv = None
 
     def cut(self) -> int:
-        """The power fails: what was synced stays, and perhaps some of what was written next. What is lost."""
+        """Simulate a power loss: drop a random suffix of the unsynced batches, and return its length."""
         self.kv = None
         least = min(self.durable, len(self.batches))
         keep = self.random.choice((least, self.random.randint(least, len(self.batches))))
@@ -137,14 +137,14 @@ class NodeDisk:
         return lost
 
     def wipe(self) -> None:
-        """Everything is gone."""
+        """Erase the disk."""
         self.kv = None
         self.batches.clear()
         self.durable = 0
         self.bad.clear()
 
     def damage(self) -> bool:
-        """Something that is there goes bad, while no process runs; False if there is nothing."""
+        """Corrupt a random value while no process is running. Return False if the disk is empty."""
         assert self.kv is None
         held = MemoryKv()
         for batch in self.batches:
@@ -159,7 +159,7 @@ class NodeDisk:
 
 
 class SimDisk:
-    """In place of ``driver.disk_io.Disk``: one job after the other, on the loop."""
+    """Replacement for ``driver.disk_io.Disk`` that runs disk jobs in sequence on the event loop."""
 
     def __init__(self, kv: SimKv, loop: asyncio.AbstractEventLoop) -> None:
         self._kv = kv

@@ -1,4 +1,4 @@
-"""What goes wrong, drawn from the seed: each seed lets some kinds happen, and does not know of the others."""
+"""Fault injector and the basic process, network, disk and clock faults. Each seed enables a random subset."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,11 @@ if TYPE_CHECKING:
 
 Fault = Callable[["Faults"], Awaitable[None]]
 KINDS: dict[str, tuple[Fault, int]] = {}
-"""By name; with how often, beside others."""
+"""Each fault and its relative frequency, by name.
+
+Faults are sampled in registration order and then sorted by name. Changing either order, for example by renaming a
+fault or its module, changes the run of every seed.
+"""
 
 
 def fault(weight: int) -> Callable[[Fault], Fault]:
@@ -27,18 +31,18 @@ def fault(weight: int) -> Callable[[Fault], Fault]:
 
 
 class Faults:
-    """Lets one happen after the other, several at a time perhaps, until ``stop``."""
+    """Injector that starts random, possibly overlapping faults until ``stop`` is called."""
 
     def __init__(self, world: "World", random: Random, kinds: dict[str, tuple[Fault, int]]) -> None:
         self.world, self.random = world, random
         self.rate_s = random.choice((0.5, 0.8, 1.2))
         self.silent = random.random() < 0.4
-        """Whether a cut is only noticed by what does not come."""
+        """Whether partitions drop messages silently, without breaking connections."""
         names = list(kinds)
         self.kinds = sorted(random.sample(names, random.randint(3, len(names) // 2 + 2)))
         self.count = 0
         self.elections = False
-        """Somebody waits for elections, which take their time."""
+        """Whether an election fault is in progress. The fault phase waits for it to finish."""
         self._ends: list[Callable[[], None]] = []
         self._running: list[asyncio.Task[None]] = []
         self.stopped = False
@@ -56,7 +60,7 @@ class Faults:
             self._running.append(asyncio.ensure_future(KINDS[name][0](self)))
 
     def stop(self) -> None:
-        """No more; what goes on ends."""
+        """Stop injecting faults and undo the active ones."""
         self.stopped = True
         for task in self._running:
             task.cancel()
@@ -68,7 +72,7 @@ class Faults:
             end()
 
     async def lasts(self, seconds: float, end: Callable[[], None]) -> None:
-        """Wait, then undo; ``stop`` undoes at once."""
+        """Wait for ``seconds``, then undo a fault. ``stop`` undoes it immediately."""
         self._ends.append(end)
         await asyncio.sleep(seconds)
         if end in self._ends:
@@ -76,7 +80,7 @@ class Faults:
             end()
 
     def until_called(self, end: Callable[[], None]) -> Callable[[], None]:
-        """Return what undoes it, once; ``stop`` does, too."""
+        """Return a function that undoes a fault at most once. ``stop`` also undoes it."""
         self._ends.append(end)
 
         def undo() -> None:
@@ -87,7 +91,7 @@ class Faults:
         return undo
 
     def later(self, seconds: float, end: Callable[[], None]) -> None:
-        """Undo by and by."""
+        """Undo a fault after ``seconds``, without waiting."""
         self._running.append(asyncio.ensure_future(self.lasts(seconds, end)))
 
     def later_block(self, links: list[Link], seconds: float) -> None:
@@ -97,7 +101,7 @@ class Faults:
         self.later(seconds, lambda: [network.unblock(link, silent=self.silent) for link in links] and None)
 
     def slow(self, node: Node, sync_s: tuple[float, float], seconds: float) -> None:
-        """Its syncs take between the two."""
+        """Make the node's fsyncs take a time in the range ``sync_s`` for the next ``seconds``."""
         node.disk.sync_s = sync_s
         self.later(seconds, lambda: setattr(node.disk, "sync_s", USUAL_SYNC_S))
 
@@ -106,7 +110,7 @@ class Faults:
         self.later_block(links + [(b, a) for a, b in links], seconds)
 
     def isolate(self, nodes: list[Node]) -> Callable[[], None]:
-        """Each of these hears nobody and is heard by nobody, until what is returned is called."""
+        """Cut all links of these nodes, including those between them. Return a function that restores the links."""
         network, names = self.world.network, [node.name for node in self.world.nodes]
         alone = {node.name for node in nodes}
         links = [(a, b) for a in names for b in names if a != b and alone & {a, b}]
@@ -115,7 +119,7 @@ class Faults:
         return self.until_called(lambda: [network.unblock(link, silent=self.silent) for link in links] and None)
 
     async def elected(self) -> Node | None:
-        """Who leads next; None if that takes long."""
+        """Wait for the next election and return the leader, or None after 5 seconds."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.world.observer.next_leader(), 5)
             return self.world.leader
@@ -125,7 +129,7 @@ class Faults:
         return self.random.choice((0.3, 0.3, 1.0, 2.5, 4.0)) * self.random.uniform(0.5, 1.5)
 
     def node(self) -> Node:
-        """Any node; the leader as often as not."""
+        """Return the leader with probability 0.5, and otherwise a random node."""
         leader = self.world.leader
         return leader if leader is not None and self.random.random() < 0.5 else self.random.choice(self.world.nodes)
 
@@ -138,7 +142,7 @@ class Faults:
 
 @fault(3)
 async def kill(faults: Faults) -> None:
-    """What was written is with the kernel, and stays."""
+    """Kill a process with SIGKILL and restart it. Its unsynced writes survive in the page cache."""
     node = faults.node()
     faults.world.end(node)
     await faults.lasts(faults.random.uniform(0.01, 2), lambda: faults.world.start(node))
@@ -152,7 +156,7 @@ async def power_cut(faults: Faults) -> None:
 
 
 @fault(1)
-async def power_cut_of_all(faults: Faults) -> None:
+async def power_cut_all_nodes(faults: Faults) -> None:
     nodes = faults.world.nodes
     for node in nodes:
         faults.world.end(node, power=True)
@@ -162,8 +166,8 @@ async def power_cut_of_all(faults: Faults) -> None:
 
 
 @fault(3)
-async def term(faults: Faults) -> None:
-    """SIGTERM, and a new start; many batches are under way to a leader that hands over."""
+async def terminate(faults: Faults) -> None:
+    """Stop a process with SIGTERM and restart it. A leader transfers leadership with many batches in flight."""
     node = faults.node()
     life = node.life
     if life is None or life.paused or not life.serves:
@@ -191,7 +195,7 @@ async def pause(faults: Faults) -> None:
 
 @fault(3)
 async def partition(faults: Faults) -> None:
-    """Some on one side, the rest on the other."""
+    """Split the nodes into two groups that cannot communicate."""
     random, nodes = faults.random, faults.world.nodes
     side = {faults.node().name, *(node.name for node in nodes if random.random() < 0.3)}
     names = [node.name for node in nodes]
@@ -200,7 +204,7 @@ async def partition(faults: Faults) -> None:
 
 @fault(3)
 async def one_way_partition(faults: Faults) -> None:
-    """What one node sends is lost, or what is sent to it."""
+    """Drop one node's outgoing or incoming messages."""
     node = faults.node()
     links = [(node.name, other.name) for other in faults.others(node)]
     if faults.random.random() < 0.5:
@@ -209,15 +213,15 @@ async def one_way_partition(faults: Faults) -> None:
 
 
 @fault(2)
-async def pair_cut(faults: Faults) -> None:
+async def pair_partition(faults: Faults) -> None:
     node = faults.node()
     other = faults.random.choice(faults.others(node))
     faults.block([(node.name, other.name), (other.name, node.name)])
 
 
 @fault(2)
-async def reset(faults: Faults) -> None:
-    """Connections break, and are made anew."""
+async def reset_connections(faults: Faults) -> None:
+    """Reset some of a node's connections."""
     node = faults.node()
     for other in faults.others(node):
         if faults.random.random() < 0.7:
@@ -226,8 +230,8 @@ async def reset(faults: Faults) -> None:
 
 
 @fault(2)
-async def clog(faults: Faults) -> None:
-    """A link is slow for a while."""
+async def clog_link(faults: Faults) -> None:
+    """Add latency to one link."""
     node = faults.node()
     other = faults.random.choice(faults.others(node))
     slow, link = faults.world.network.slow, (node.name, other.name)
@@ -242,7 +246,7 @@ async def slow_disk(faults: Faults) -> None:
 
 @fault(2)
 async def stalled_disk(faults: Faults) -> None:
-    """Syncs do not end."""
+    """Keep a node's fsyncs from completing, preferably the leader's."""
     disk = (faults.world.leader or faults.node()).disk
     disk.stalled += 1
     await faults.lasts(faults.random.choice((0.3, 1.5, 4.5, 4.5)), lambda: setattr(disk, "stalled", disk.stalled - 1))
@@ -250,15 +254,15 @@ async def stalled_disk(faults: Faults) -> None:
 
 @fault(2)
 async def write_stall(faults: Faults) -> None:
-    """The store takes no write."""
+    """Make a node's store reject all writes."""
     disk = faults.node().disk
     disk.refuses = True
     await faults.lasts(faults.long() / 2, lambda: setattr(disk, "refuses", False))
 
 
 @fault(1)
-async def write_hiccups(faults: Faults) -> None:
-    """The store takes every other write at the first try only."""
+async def write_rejections(faults: Faults) -> None:
+    """Make a node's store reject half of the write attempts."""
     disk = faults.node().disk
     disk.refuses_some = 0.5
     await faults.lasts(faults.long(), lambda: setattr(disk, "refuses_some", 0.0))
@@ -266,12 +270,12 @@ async def write_hiccups(faults: Faults) -> None:
 
 @fault(1)
 async def disk_error(faults: Faults) -> None:
-    """The next sync fails: the process must end, and what it had written may be lost."""
+    """Fail the next fsync. The process must exit, and its unsynced writes may be lost."""
     node = faults.node()
     if node.life is not None:
         node.disk.fails = True
 
 
 @fault(1)
-async def wall_jump(faults: Faults) -> None:
+async def wall_clock_jump(faults: Faults) -> None:
     faults.node().wall_skew_ms += faults.random.choice((-3_600_000, -10_000, 10_000, 3_600_000))

@@ -1,8 +1,8 @@
-"""An event loop whose time jumps to the next timer, and that runs several processes, as each is let.
+"""Virtual-time event loop that runs several simulated processes.
 
-Whatever a process starts, tasks and timers and callbacks, inherits its context. So one that is paused keeps its
-callbacks until it goes on, as after SIGSTOP; of one that ended none is ever run, as after SIGKILL; and one whose clock
-is fast has fast timers.
+Time jumps to the next timer when nothing is ready to run. Tasks, timers and callbacks inherit the context of the
+process that created them. The callbacks of a paused process are deferred until it resumes (SIGSTOP), those of a dead
+process never run (SIGKILL), and a process with a fast clock has fast timers.
 """
 
 import asyncio
@@ -12,31 +12,31 @@ from typing import Any, Protocol
 
 
 class Process(Protocol):
-    """What the loop wants to know of a life."""
+    """The state of a simulated process that affects scheduling."""
 
     ended: bool
     paused: bool
     rate: float
-    """Seconds of its clock in one of the world's."""
+    """Clock rate: seconds on the process's clock per second of virtual time."""
     kept: list[asyncio.Handle]
 
 
-LIFE: ContextVar[Process | None] = ContextVar("life", default=None)
+LIFE: ContextVar[Process | None] = ContextVar("process", default=None)
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """Everything that happens, happens in an order that only the callers decide."""
+    """An event loop with virtual time and a deterministic order of callbacks."""
 
     def __init__(self) -> None:
         super().__init__()
         self.now_s = 0.0
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
-        """A heap; what is due at the same time comes in the order in which it was asked for."""
+        """Heap of timers. Timers with the same deadline fire in the order in which they were scheduled."""
         self._asked = 0
         self.set_exception_handler(self._failed)
         self.set_task_factory(_task)
         self.failures: list[BaseException] = []
-        """What no task's owner asked about."""
+        """Unhandled exceptions that were reported to the loop."""
 
     def time(self) -> float:
         return self.now_s
@@ -57,12 +57,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def _failed(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         if "never retrieved" in context["message"]:
-            return  # Whoever would have asked ended; and it is found when garbage is, at any time.
+            return  # The task's owner was killed. The report comes from garbage collection, at an arbitrary time.
         error = context.get("exception")
         self.failures.append(error if error is not None else AssertionError(str(context.get("message"))))
 
     def _check_closed(self) -> None:
-        """Coroutines that nobody ended are ended when they are collected, and may still ask for something then."""
+        """Allow scheduling after close, since abandoned coroutines run their cleanup when they are collected."""
 
     def _write_to_self(self) -> None:
         pass
@@ -75,7 +75,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if not ready:
             while timers and timers[0][2]._cancelled:
                 heapq.heappop(timers)
-            assert timers, "everything waits and no timer runs: a deadlock"
+            assert timers, "deadlock: all tasks are blocked and no timer is pending"
             self.now_s = max(self.now_s, timers[0][0])
         while timers and timers[0][0] <= self.now_s:
             ready.append(heapq.heappop(timers)[2])
@@ -90,12 +90,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 life.kept.append(handle)
 
     def drop(self) -> None:
-        """Forget everything that was to come."""
+        """Discard all pending callbacks and timers."""
         self._ready.clear()
         self._timers.clear()
 
     def go_on(self, life: Process) -> None:
-        """Let a life that was paused do what it would have done."""
+        """Resume a paused process and schedule its deferred callbacks."""
         life.paused = False
         kept, life.kept = life.kept, []
         self._ready.extend(kept)
@@ -106,12 +106,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 def _task(loop: asyncio.AbstractEventLoop, coroutine: Any, **more: Any) -> asyncio.Task[Any]:
     task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, **more)
-    task._log_destroy_pending = False  # type: ignore[attr-defined]  # A life may end at any time.
+    task._log_destroy_pending = False  # type: ignore[attr-defined]  # A process may be killed at any time.
     return task
 
 
 def context_of(life: Process | None) -> Context:
-    """A context in which everything belongs to ``life``."""
+    """Return a context whose tasks and callbacks belong to ``life``, or to no process if it is None."""
     context = copy_context()
     context.run(LIFE.set, life)
     return context

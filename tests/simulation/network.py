@@ -1,4 +1,4 @@
-"""Streams between nodes, one each way: they delay, and what else a seed lets them do."""
+"""Simulated peer network with one connection per direction, and seeded delay, loss, duplication and reordering."""
 
 import typing
 from collections.abc import Callable, Mapping
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 Link = tuple[NodeId, NodeId]
 RAFT = typing.get_args(Message)
 BOUNDS = {lane: Outbox(lane, PeerLimits()) for lane in Lane}
-"""Know what a real stream takes, and are never filled."""
+"""Production send queues, used only to validate payloads. Nothing is added to them."""
 NOTICED_S = (1.0, 2.5)
-"""After so long a connection without a sign of life is given up, and both ends are told."""
+"""Range of the time after which both ends detect that a connection is dead."""
 
 
 class Weather:
-    """What links do, by the seed."""
+    """Latency and fault rates of all links, selected by the seed."""
 
     def __init__(self, random: Random, *, wild: bool) -> None:
         self.least_s = random.choice((0.0001, 0.0005, 0.002))
@@ -40,17 +40,17 @@ class Weather:
 
 
 class Stream:
-    """What a node opened to another one."""
+    """A one-way connection from a dialer to a listener."""
 
     def __init__(self, dialer: "Port", listener: "Port") -> None:
         self.dialer, self.listener = dialer, listener
         self.sender = dialer.identity
         self.arrives = True
-        """Whether what is under way on it comes to its end."""
+        """Whether the messages in flight on this connection are still delivered."""
 
 
 class Port:
-    """One life's end of the network: in place of ``transport.peers.Peers``."""
+    """One process's network endpoint. Replaces ``transport.peers.Peers``."""
 
     def __init__(self, life: "Life", address: Address, identity: Identity, handlers: Handlers) -> None:
         self.life, self.address, self.identity, self.handlers = life, address, identity, handlers
@@ -71,7 +71,7 @@ class Port:
         self.network.ports[self.node] = self
 
     async def stop(self) -> None:
-        raise AssertionError("a process ends as a whole")
+        raise AssertionError("the simulator kills processes instead of stopping their transport")
 
     def belong(self, identity: Identity, addresses: Mapping[NodeId, Address]) -> None:
         self.identity = identity
@@ -113,26 +113,26 @@ class Port:
 
 
 class Network:
-    """All links."""
+    """The links between all nodes."""
 
     def __init__(self, loop: VirtualLoop, random: Random, weather: Weather) -> None:
         self._loop, self._random, self.weather = loop, random, weather
         self._outside = context_of(None)
         self.ports: dict[NodeId, Port] = {}
         self.streams: dict[Link, Stream] = {}
-        """Those that are open; a cut link may have one, until that is noticed."""
+        """Open connections. A blocked link keeps its connection until the failure is detected."""
         self.cut: dict[Link, int] = {}
-        """Links through which nothing comes, and how many faults want that."""
+        """Blocked links, each with the number of faults that block it."""
         self.slow: dict[Link, float] = {}
-        """What more a link delays, seconds."""
+        """Extra latency per link, in seconds."""
         self._last: dict[tuple[NodeId, NodeId, Kind], float] = {}
         self.digest = 0
-        self.counts = {"delivered": 0, "lost": 0, "doubled": 0, "late": 0, "refused": 0}
+        self.counts = {"delivered": 0, "lost": 0, "duplicated": 0, "reordered": 0, "rejected": 0}
 
     # ------------------------------------------------------------------------------------------------------ processes
 
     def leave(self, node: NodeId) -> None:
-        """A process is gone, and its streams with it; what it sent last may yet arrive."""
+        """Close the connections of a dead process. The last messages that it sent may still arrive."""
         port = self.ports.pop(node, None)
         if port is None:
             return
@@ -144,7 +144,7 @@ class Network:
                 self.streams.pop(link).arrives = self._random.random() < 0.5
 
     def dial(self, port: Port, to: NodeId) -> None:
-        """Open a stream; try again until there is one."""
+        """Open a connection after a delay, retrying until it succeeds."""
         self._loop.call_later(self._random.uniform(0.02, 0.5), self._dialed, port, to, context=self._outside)
 
     def _dialed(self, port: Port, to: NodeId) -> None:
@@ -160,7 +160,7 @@ class Network:
         self._tell(port, port.handlers.on_connected, to, 0.0)
 
     def _objections(self, port: Port, there: Port) -> bool:
-        """Whether one does not believe who the other is (``transport.handshake``)."""
+        """Return whether either side rejects the handshake, as ``transport.handshake`` would."""
         one, other = port.identity, there.identity
         if one.cluster_id != other.cluster_id or not one.cluster_id:
             return True
@@ -168,11 +168,11 @@ class Network:
         if refusal is not None and refusal.reason is Reason.IMAGE:
             self._tell(port, lambda node: port.handlers.on_stale_data_dir(node, str(refusal)), there.node, 0.0)
         objects = refusal is not None or port.handlers.accept(other) is not None
-        self.counts["refused"] += objects
+        self.counts["rejected"] += objects
         return objects
 
     def at(self, address: Address, asker: NodeId) -> Port | None:
-        """Who listens at an address, if anybody hears the asker there."""
+        """Return the transport that listens on ``address``, or None if there is none that ``asker`` can reach."""
         there = self.ports.get(NodeId(address.host))
         if there is None or there.address != address:
             return None
@@ -182,21 +182,21 @@ class Network:
     # ---------------------------------------------------------------------------------------------------------- faults
 
     def break_off(self, link: Link, after_s: float = 0.001) -> None:
-        """The stream ends; what was under way on it is lost, and its sender told."""
+        """Reset a connection: drop its messages in flight, notify the sender, and redial."""
         stream = self.hang_up(link)
         if stream is not None:
             self._tell(stream.dialer, stream.dialer.handlers.on_lost, link[1], after_s)
             self.dial(stream.dialer, link[1])
 
     def hang_up(self, link: Link) -> Stream | None:
-        """Its dialer wants the stream no more, or has none."""
+        """Close and return the link's connection, if any, without notifying the dialer."""
         stream = self.streams.pop(link, None)
         if stream is not None:
             stream.arrives = False
         return stream
 
     def judge_again(self, port: Port) -> None:
-        """Streams of those whom this process would not let in now are ended."""
+        """Reset the inbound connections whose handshake this process would now reject."""
         for link, stream in list(self.streams.items()):
             if stream.listener is port and port.handlers.accept(stream.sender) is not None:
                 self.break_off(link)
@@ -209,7 +209,7 @@ class Network:
         self._loop.call_later(after_s, tell, context=port.life.context)
 
     def block(self, link: Link, *, silent: bool) -> None:
-        """Nothing comes through ``link`` any more. Unless ``silent``, that is noticed after a while."""
+        """Drop all messages on ``link``. Unless ``silent``, its connections are reset after a delay."""
         self.cut[link] = self.cut.get(link, 0) + 1
         if not silent:
             self._loop.call_later(self._random.uniform(*NOTICED_S), self._notice, link, context=self._outside)
@@ -220,7 +220,7 @@ class Network:
             self.break_off((link[1], link[0]))
 
     def unblock(self, link: Link, *, silent: bool) -> None:
-        """One fault less wants it cut. What did not come is lost, so unless ``silent`` the stream is a new one."""
+        """Remove one block from ``link``. Messages were lost, so the connection is reset unless ``silent``."""
         left = self.cut.pop(link) - 1
         if left:
             self.cut[link] = left
@@ -230,7 +230,7 @@ class Network:
     # ------------------------------------------------------------------------------------------------------- messages
 
     def send(self, port: Port, to: NodeId, payload: bytes, kind: Kind) -> bool:
-        """Queue a payload; False when there is no stream."""
+        """Queue a payload. Return False if there is no connection."""
         BOUNDS[kind.lane].check(payload, kind)
         link = (port.node, to)
         stream = self.streams.get(link)
@@ -246,11 +246,11 @@ class Network:
         return True
 
     def _double(self, link: Link, stream: Stream, payload: bytes) -> None:
-        """What Raft's own messages say may be said twice; the other ones count on a transport that does not."""
+        """Duplicate the Raft messages in a payload. All other messages rely on at-most-once delivery."""
         raft = [message for message in codec.unpack(payload).messages if isinstance(message, RAFT)]
         for to, kind, again in codec.pack(Addressed(link[1], message) for message in raft):
             assert to == link[1]
-            self.counts["doubled"] += 1
+            self.counts["duplicated"] += 1
             self._carry(link, stream, again, kind)
 
     def _carry(self, link: Link, stream: Stream, payload: bytes, kind: Kind) -> None:
@@ -259,7 +259,7 @@ class Network:
         when += self.slow.get(link, 0.0)
         if weather.reorders and self._random.random() < weather.reorders:
             when += self._random.random() * 4 * weather.spread_s
-            self.counts["late"] += 1
+            self.counts["reordered"] += 1
         else:
             lane = (*link, kind)
             when = self._last[lane] = max(when, self._last.get(lane, 0.0) + 1e-7)

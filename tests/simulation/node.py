@@ -1,4 +1,4 @@
-"""One node: its disk, its clocks, and one life of its process after the other, all of production code."""
+"""A simulated node: its disk, its clocks, and the successive processes that run production code on them."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -33,11 +33,11 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport.rpc_codec import Asked
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 from tests.cluster.features.yjs.inline_merger import Here
-from tests.simulation.bounds import MERGED_AFTER, POLICIES
 from tests.simulation.disk import NodeDisk
-from tests.simulation.hooks import Hooks
+from tests.simulation.knobs import MERGED_AFTER, POLICIES
 from tests.simulation.loop import context_of
 from tests.simulation.network import Port
+from tests.simulation.webhooks import Hooks
 from tests.support.http_stack import http_app
 
 if TYPE_CHECKING:
@@ -48,24 +48,24 @@ LIMITS = Limits(proposal_timeout_s=6.0, drain_timeout_s=3.0)
 NEXT_LEVEL = FEATURE_LEVEL + 1
 """The feature level of a hypothetical next build, to which simulated nodes are upgraded."""
 UPGRADED = 0.5
-"""How likely a node that ran an older build starts as one of this."""
+"""Probability that a node on the older build is upgraded when it restarts."""
 BACK = 0.8
-"""How likely one is put back to the older build, where that opens its directory."""
+"""Probability that a node is otherwise downgraded, if the older build can still open its data directory."""
 CHECKS_RESTS = 4
-"""In one seed of so many, each turn that a node leaves out is taken, and must do nothing."""
+"""One in this many seeds also runs every step that a node skips, and asserts that it has no effect."""
 SPINS = 2000
-"""Turns in a tenth of a second: a busy node takes some forty."""
+"""Number of steps in 100 ms that indicates a busy loop. A loaded node takes about 40."""
 INTRODUCE_S, CHANGE_S = 2.0, 20.0
-"""As long as ``transport.rpc_client`` waits for an answer."""
+"""The timeouts of ``transport.rpc_client``."""
 T = TypeVar("T")
 
 
 class BrokenConnection(Exception):
-    """The node went away before it answered."""
+    """The node died or timed out before it responded."""
 
 
 class Clock:
-    """A node's clocks while one process runs: the steady one begins anywhere, and may be fast."""
+    """The clocks of one process. The monotonic clock has an arbitrary origin and may drift."""
 
     def __init__(self, node: "Node", begun_ms: int) -> None:
         self._node, self._begun_ms = node, begun_ms
@@ -81,7 +81,7 @@ class Clock:
 
 
 class Contacts:
-    """Questions to a peer's listener, one call each: in place of ``PeerRpcClient``."""
+    """Replacement for ``PeerRpcClient`` that calls the peer's endpoint over the simulated network."""
 
     def __init__(self, life: "Life") -> None:
         self._life = life
@@ -93,7 +93,7 @@ class Contacts:
         return await self._ask(address, ask, INTRODUCE_S)
 
     async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
-        return await self._ask(address, lambda there: there.change(wish, cluster, handed_on=handed_on), CHANGE_S)
+        return await self._ask(address, lambda peer: peer.change(wish, cluster, handed_on=handed_on), CHANGE_S)
 
     async def _ask(self, address: str, what: Callable[[PeerEndpoint], Awaitable[T]], within_s: float) -> T:
         node, network = self._life.node, self._life.node.world.network
@@ -101,20 +101,20 @@ class Contacts:
         await asyncio.sleep(delay_s)
         there = network.at(place, node.name)
         if there is None:
-            raise ConnectionError(f"nobody listens at {address}")
+            raise ConnectionError(f"cannot connect to {address}")
         life = there.life
         try:
             async with asyncio.timeout(within_s):
                 answer: T = await life.ask(lambda: what(life.endpoint), 0.0, delay_s)
         except (BrokenConnection, TimeoutError) as error:
-            raise ConnectionError(f"{address} does not answer") from error
+            raise ConnectionError(f"no response from {address}") from error
         if network.at(place, node.name) is not there:
-            raise ConnectionError(f"{address} is not reached any more")
+            raise ConnectionError(f"lost connection to {address}")
         return answer
 
 
 class Life:
-    """One process, from its start until it is killed or ends."""
+    """One run of a node's process, from its start until it exits or is killed."""
 
     def __init__(self, node: "Node") -> None:
         self.node = node
@@ -123,9 +123,9 @@ class Life:
         self.kept: list[asyncio.Handle] = []
         self.context = context_of(self)
         self.requests: dict[asyncio.Future[Any], None] = {}
-        """Those that are not answered, as their clients hold them."""
+        """Futures of the client requests in flight, as an ordered set."""
         self._turns = (0, 0)
-        """Which tenth of a second it is, and how many turns were taken in it."""
+        """The current 100 ms interval and its step count."""
         self.metrics = Metrics()
         self._clock = Clock(node, node.random.randrange(10**6))
         self._former = node.identity if node.marked else None
@@ -139,7 +139,7 @@ class Life:
             manager=self._membership,
         )
         self.serves = False
-        """Whether it is of a cluster and answers clients; the rest of its parts are there then only."""
+        """Whether the node has joined a cluster and serves clients. The attributes below exist only then."""
         self.replica: Replica
         self.driver: Driver
         self.streams: LocalStreams
@@ -151,7 +151,7 @@ class Life:
         self.node.identity = stored
 
     async def run(self) -> None:
-        """As ``server.node.Node.start`` does."""
+        """Start the node, mirroring ``server.node.Node.start``."""
         node = self.node
         await self.endpoint.transport.start()
         if self._former is None:
@@ -193,7 +193,7 @@ class Life:
             metrics=self.metrics,
             transport=self.endpoint.transport,
             traces=None,
-            data_dir="its data directory",
+            data_dir="/simulated",
             on_fatal=self._fatal,
         )
         self.driver.subscribe(node.know_level)
@@ -233,7 +233,7 @@ class Life:
     def _watched_turn(self, now: Now, **arguments: Any) -> Effects:
         tenth, (at, count) = int(self.node.world.loop.now_s * 10), self._turns
         self._turns = (tenth, count + 1 if tenth == at else 1)
-        assert self._turns[1] < SPINS, f"it took {SPINS} turns in a tenth of a second, and would not end"
+        assert self._turns[1] < SPINS, f"busy loop: {SPINS} steps in 100 ms"
         effects = self._turn(now, **arguments)
         if effects.events:
             self.node.world.observer.events(self, effects.events)
@@ -241,22 +241,22 @@ class Life:
         return effects
 
     def _checked_rests(self, now: Now, *, syncing: bool) -> int | None:
-        """What is left out would have done nothing."""
+        """Call ``idle_ms``. If the step may be skipped, run it anyway and assert that it has no effect."""
         rest_ms = self._rests(now, syncing=syncing)
         if rest_ms is not None:
             released = list(self.replica._gate._released)
             effects = self._turn(
                 now, admission=self.driver.admission, prepare=self.streams.lifetimes.prepare, syncing=syncing
             )
-            assert not effects.batch, "a turn that was left out would have written something"
+            assert not effects.batch, "a skipped step would have written to the store"
             nothing = Effects(effects.batch, outbox=released, held_ms=rest_ms)
-            assert effects == nothing, f"a turn that was left out would have done something: {effects}"
+            assert effects == nothing, f"a skipped step would have had effects: {effects}"
             self.replica._gate._released = released
         return rest_ms
 
     def _watched_is_new(self, origin: int, number: int) -> bool:
         new = self._is_new(origin, number)
-        self.node.world.marks["given twice"] += not new
+        self.node.world.marks["duplicate proposal"] += not new
         return new
 
     def _fatal(self, error: BaseException) -> None:
@@ -265,7 +265,10 @@ class Life:
     # ------------------------------------------------------------------------------------------------------ requests
 
     def ask(self, what: Callable[[], Awaitable[Any]], there_s: float, back_s: float) -> asyncio.Future[Any]:
-        """Let this process do something for a client; raises what it raised, or ``BrokenConnection``."""
+        """Run a client's request in this process, with the given latency in each direction.
+
+        The returned future has the request's result or exception, or ``BrokenConnection`` if the process dies first.
+        """
         loop = self.node.world.loop
         answer: asyncio.Future[Any] = loop.create_future()
         if self.ended:
@@ -295,7 +298,7 @@ class Life:
             answer.set_result(done.result())
 
     def end(self) -> None:
-        """Nothing of it runs any more; its clients see their connections end."""
+        """Kill the process and fail its requests in flight."""
         self.ended = True
         self.kept = []
         self.node.world.network.leave(self.node.name)
@@ -306,13 +309,13 @@ class Life:
         self.node.life = None
 
     async def stop(self) -> None:
-        """SIGTERM: as ``Node.stop`` does; not one that came to a process that was paused until all was healed."""
+        """Handle SIGTERM, mirroring ``Node.stop``. Ignore it if a pause delayed it until after healing."""
         if self.node.world.faults.stopped or not self.serves:
             return
         self.stopping = True
         led = self.replica.core.role is Role.LEADER
         await self.driver.transfer_leadership()
-        self.node.world.marks["transfer"] += led and self.replica.core.role is not Role.LEADER
+        self.node.world.marks["shutdown transfer"] += led and self.replica.core.role is not Role.LEADER
         self.app.drain()
         self.draining = True
         if self.driver.failure is None:
@@ -320,57 +323,57 @@ class Life:
 
 
 class Node:
-    """See the module."""
+    """A simulated machine, with the state that survives restarts of its process."""
 
     def __init__(self, world: "World", name: NodeId, random: Random) -> None:
         self.world, self.name, self.random = world, name, random
         self.address = str(Address(name, 1))
-        """Of its peer listener."""
+        """Address of the peer listener."""
         self.initial: Mapping[NodeId, str] = {}
         self.join: Sequence[str] = ()
-        """What it is told when it starts."""
+        """Addresses to join through at startup."""
         self.identity: StoredIdentity | None = None
-        """As the directory says."""
+        """The identity stored in the data directory."""
         self.marked = False
-        """The store needs repair, says the directory."""
+        """Whether the data directory is marked as needing repair."""
         self.level = NEXT_LEVEL
-        """Of the build that it runs."""
+        """Highest feature level of the installed build."""
         self.oldest = FEATURE_LEVEL
-        """The build that still opens the directory."""
+        """Feature level of the oldest build that can still open the data directory."""
         self.rate = 1.0
         self.hesitates = 0
-        """By how many ticks it stands later than it would."""
+        """Number of ticks added to the election timeout."""
         self.wall_skew_ms = 0
         self.life: Life | None = None
         self.disk = NodeDisk(Random(random.getrandbits(62)), lambda number, batch: world.observer.written(self, batch))
 
     @property
     def serving(self) -> Life | None:
-        """Its process, if that is of a cluster and answers clients."""
+        """The node's process if it serves clients, otherwise None."""
         return self.life if self.life is not None and self.life.serves else None
 
     @property
     def core(self) -> RaftCore | None:
-        """Its part in Raft, if it has one now."""
+        """The Raft core if the node is serving, otherwise None."""
         return self.life.replica.core if self.life is not None and self.life.serves else None
 
     def dice(self, below: int) -> int:
-        """By chance, but perhaps not by as much as that: then several stand for election at once."""
+        """Return a random number less than ``below`` for the election timeout. Low jitter provokes split votes."""
         return min(below - 1, self.hesitates + self.random.randrange(min(below, self.world.spread)))
 
     def know_level(self, event: object) -> None:
-        """As ``NodeServices.drain`` does."""
+        """Record the minimum feature level of the data directory, as ``NodeServices`` does."""
         if isinstance(event, LevelApplied):
             self.oldest = max(self.oldest, event.level)
 
     def start(self) -> None:
-        """A process starts on what the disk holds."""
+        """Start a process on the current disk contents, possibly with an upgraded or downgraded build."""
         assert self.life is None
         is_known = self.identity is not None
         if is_known and (self.world.faults.stopped or self.oldest == NEXT_LEVEL or self.random.random() < UPGRADED):
             self.level = NEXT_LEVEL
         elif is_known and self.world.mixed and self.random.random() < BACK:
-            self.world.marks["older build again"] += self.level != FEATURE_LEVEL
+            self.world.marks["node downgraded"] += self.level != FEATURE_LEVEL
             self.level = FEATURE_LEVEL
         loop = self.world.loop
         life = self.life = Life(self)
@@ -379,25 +382,25 @@ class Node:
     # ----------------------------------------------------------------------------------------------------- directory
 
     def own_identity(self) -> StoredIdentity:
-        """Who the directory is; a new one draws its number."""
+        """Return the data directory's identity, creating one if the directory is new."""
         if self.identity is None:
             self.identity = self.new_identity()
         return self.identity
 
     def new_identity(self) -> StoredIdentity:
-        """As of an empty directory."""
+        """Return an identity with a new instance ID, as for an empty data directory."""
         return StoredIdentity(self.name, self.random.getrandbits(62) + 1)
 
     def wipe(self) -> None:
-        """Somebody empties the directory, while no process runs."""
+        """Erase the data directory while no process is running."""
         assert self.life is None
         self.world.observer.lost(self)
         self.disk.wipe()
         self.identity, self.marked = None, False
 
     def set_aside(self) -> None:
-        """An empty store takes the damaged one's place."""
+        """Replace the corrupt store with an empty one."""
         self.world.observer.lost(self)
         self.disk.wipe()
         self.marked = False
-        self.world.marks["repaired"] += 1
+        self.world.marks["store repaired"] += 1

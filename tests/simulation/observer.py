@@ -1,4 +1,4 @@
-"""What must hold between nodes whatever happens, watched write by write; and the marks of what was seen happen."""
+"""Safety invariants across nodes, checked on every disk write, and coverage counters for Raft events."""
 
 import asyncio
 import contextlib
@@ -38,44 +38,44 @@ if TYPE_CHECKING:
 
 STATE = keys.APPLIED_STATE
 HARD = keys.HARD_STATE
-VOTE, TOLD = NodeId("a vote"), NodeId("a vote that is told")
+VOTE, TOLD = NodeId("vote written"), NodeId("vote sent")
 INSTALLS, MEMBERS = keys.INSTALLS, keys.MEMBERSHIP
-CHUNK = NodeId("a part of a snapshot")
+CHUNK = NodeId("snapshot chunk sent")
 
 
 class _Seen:
-    """What one node's disk shows."""
+    """A model of a node's store, reconstructed from its writes."""
 
     def __init__(self, incarnation: int, base: Membership) -> None:
         self.incarnation = incarnation
-        """Whose store it is."""
+        """Instance ID of the data directory."""
         self.base = base
-        """As of the last entry that is applied."""
+        """The membership as of the last applied entry."""
         self.changes: dict[int, Membership] = {}
-        """By the entry of the log that has it."""
+        """The memberships in the log, by entry index."""
         self.log: dict[int, bytes] = {}
         self.batch_of: dict[int, int] = {}
-        """By which write of the node's each entry came; it stays when the entry is dropped."""
+        """Number of the batch that wrote each entry. It is kept when the entry is deleted."""
         self.dropped: dict[int, bytes] = {}
-        """Of the log, by the newest write: what is applied may go at once."""
+        """Entries deleted by the latest batch, which may both apply and compact an entry."""
         self.applied = 0
         self.data: dict[bytes, int] = {}
         self.sums: dict[int | None, int] = {}
-        """Of all that is in ``data``, by install epoch; None: what has none."""
+        """Sum of the checksums in ``data``, by install epoch. Keys without an epoch count under None."""
         self.epoch = 0
 
     @property
     def newest(self) -> Membership:
-        """In force."""
+        """The effective configuration."""
         return self.changes[max(self.changes)] if self.changes else self.base
 
     @property
     def sum(self) -> int:
-        """Of what is shown: two replicas that applied as much have the same."""
+        """Checksum of the visible data. Replicas with the same applied index must agree on it."""
         return self.sums.get(self.epoch, 0) + self.sums.get(None, 0)
 
     def put(self, key: bytes, piece: int) -> None:
-        """``piece`` stands for key and value; 0 for none."""
+        """Record the checksum of a key and its value. A checksum of 0 deletes the key."""
         change = piece - self.data.get(key, 0)
         epoch = keys.epoch_of(key)
         self.sums[epoch] = self.sums.get(epoch, 0) + change
@@ -86,46 +86,46 @@ class _Seen:
 
 
 class Observer:
-    """Raises AssertionError at the first thing that must not be."""
+    """Invariant checker that raises AssertionError at the first violation."""
 
     def __init__(self) -> None:
         self.marks: Counter[str] = Counter()
         self._seen: dict[NodeId, _Seen] = {}
         self._nodes: dict[NodeId, Node] = {}
         self._lost: dict[int, tuple[_Seen, int]] = {}
-        """By the incarnation; with how much of it was durable."""
+        """Each wiped store and its number of durable batches, by instance ID."""
         self._chunk: tuple[NodeId, NodeId] | None = None
         self._committed: dict[int, tuple[bytes, int]] = {}
-        """Entries that are applied, and the newest term of a leader when the first node did: theirs or a later one."""
+        """Each applied entry, with the highest leader term when it was first applied (at least its commit term)."""
         self._stamp = 0
         self._sums: dict[int, int] = {0: 0}
         self._leaders: dict[Term, NodeId] = {}
         self._voter: Node | None = None
         self._waits: dict[NodeId | None, asyncio.Future[None]] = {}
-        """For a node to apply something; None: for one to be elected."""
+        """Futures for awaited events. A node ID means that the node applies an entry; None means an election."""
         self.top = 0
-        """The newest index that any node applied."""
+        """The highest index that any node has applied."""
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
     def starts(self, node: "Node") -> None:
-        """A node's disk is looked at anew: it may have lost some."""
+        """Rebuild the model of a starting node's store, which may have lost unsynced writes."""
         assert node.identity is not None
         seen = self._seen[node.name] = _Seen(node.identity.incarnation, node.identity.first_membership)
         self._nodes[node.name] = node
         for number, batch in enumerate(node.disk.batches):
             self._take(seen, batch, number)
         expected = self._sums.get(seen.applied)
-        assert expected is None or expected == seen.sum, f"{node.name} starts with other data than it had"
+        assert expected is None or expected == seen.sum, f"{node.name} restarted with different state"
 
     def lost(self, node: "Node") -> None:
-        """A node's disk goes, with what it acknowledged."""
+        """Record that a node's disk was erased, including the entries that it had acknowledged."""
         seen = self._seen.pop(node.name, None)
         if seen is not None:
             self._lost[seen.incarnation] = seen, node.disk.durable
 
     def written(self, node: "Node", batch: WriteBatch) -> None:
-        """A node writes: the same entries are committed everywhere, and do the same everywhere."""
+        """Check a write: all nodes must apply the same entries and reach the same state."""
         seen = self._seen[node.name]
         before, epoch, forces = seen.applied, seen.epoch, [seen.newest]
         self._take(seen, batch, len(node.disk.batches))
@@ -135,7 +135,8 @@ class Observer:
             self.marks["snapshot installed"] += 1
             before = seen.applied
         if node.core is None or node.core.role is not Role.LEADER:
-            # A leader knows that something is committed first, but where its store was slow to take that.
+            # A follower applies an entry first only if the leader's store stalled. Any node's configuration may be the
+            # one that committed it.
             forces = [each.newest for each in self._seen.values()]
         forces.append(seen.newest)
         for index in range(before + 1, seen.applied + 1):
@@ -143,7 +144,7 @@ class Observer:
         if seen.applied != before or seen.epoch != epoch:
             self._happened(node.name)
             known_sum = self._sums.setdefault(seen.applied, seen.sum)
-            assert known_sum == seen.sum, f"{node.name} did something else than others up to entry {seen.applied}"
+            assert known_sum == seen.sum, f"{node.name} diverged from other replicas at or before entry {seen.applied}"
 
     def _votes(self, node: "Node", batch: WriteBatch) -> None:
         for op in batch.ops:
@@ -152,21 +153,21 @@ class Observer:
                 self._happened(VOTE)
 
     def _applies(self, node: NodeId, index: int, entry: bytes | None, forces: list[Membership]) -> None:
-        assert entry is not None, f"{node} applied entry {index}, which it does not have"
+        assert entry is not None, f"{node} applied entry {index} without having it in its log"
         known, _ = self._committed.setdefault(index, (entry, max(self._leaders)))
-        assert known == entry, f"{node} applied another entry {index} than others"
+        assert known == entry, f"{node} applied a different entry at index {index} than other nodes"
         if index > self.top:
             self.top = index
             keepers = [[each.node for each in force.members if self._keeps(each, index, entry)] for force in forces]
             assert any(is_majority(keep, force.voters) for keep, force in zip(keepers, forces, strict=True)), (
-                f"{node} applied entry {index}, which not more than {max(keepers, key=len)} keep for sure"
+                f"{node} applied entry {index}, which is durable only on {max(keepers, key=len)}"
             )
             stamp = decode_entry(index, entry).cluster_ms
-            assert stamp >= self._stamp, f"cluster time goes back from {self._stamp} to {stamp} in entry {index}"
+            assert stamp >= self._stamp, f"cluster time decreased from {self._stamp} to {stamp} in entry {index}"
             self._stamp = stamp
 
     def _keeps(self, member: Member, index: int, entry: bytes) -> bool:
-        """Whether this member has an entry, and no power cut takes that back; or had it, until its disk was lost."""
+        """Return whether the entry is durable on this member, or was durable when its disk was erased."""
         if self.is_member(member):
             seen, durable = self._seen[member.node], self._nodes[member.node].disk.durable
         elif member.incarnation in self._lost:
@@ -177,17 +178,17 @@ class Observer:
         return found == entry and seen.batch_of[index] < durable
 
     def is_member(self, member: Member) -> bool:
-        """Whether this is who has its name now."""
+        """Return whether the node with this member's name still has the member's instance ID."""
         seen = self._seen.get(member.node)
         return seen is not None and seen.incarnation == member.incarnation
 
     def is_whole(self, member: Member) -> bool:
-        """Whether this member has what it had."""
+        """Return whether this member's data directory is neither wiped nor corrupt."""
         node = self._nodes.get(member.node)
         return self.is_member(member) and node is not None and not (node.disk.bad or node.marked)
 
     def memberships(self) -> list[Membership]:
-        """All that any node may take for the one in force, now or when it starts."""
+        """Return every membership that any node may consider effective, now or after a restart."""
         return [each for seen in self._seen.values() for each in (seen.base, *seen.changes.values())]
 
     def _take(self, seen: _Seen, batch: WriteBatch, number: int) -> None:
@@ -221,7 +222,7 @@ class Observer:
         elif isinstance(op, DeleteRange):
             start, end = keys.entry_index(op.start), keys.entry_index(op.end)
             if start <= seen.applied:
-                self.marks["compaction"] += 1
+                self.marks["log compaction"] += 1
             for index in [index for index in seen.log if start <= index < end]:
                 seen.dropped[index] = seen.log.pop(index)
                 seen.changes.pop(index, None)
@@ -229,34 +230,34 @@ class Observer:
     # ---------------------------------------------------------------------------------------------------------- events
 
     async def next_leader(self) -> None:
-        """Return when a node is elected."""
+        """Wait until a node is elected."""
         await self._wait(None)
 
     async def next_apply(self, node: NodeId) -> None:
-        """Return when ``node`` has applied something more; or after a while."""
+        """Wait until ``node`` applies an entry, for at most one second."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._wait(node), 1.0)
 
     async def next_vote(self) -> "Node":
-        """Return a node that writes its vote for another one."""
+        """Wait until a node writes its vote for another node, and return the voter."""
         await self._wait(VOTE)
         assert self._voter is not None
         return self._voter
 
     async def next_told(self) -> "Node":
-        """Return a node that tells another one that it has its vote."""
+        """Wait until a node sends a granted vote, and return the voter."""
         await self._wait(TOLD)
         assert self._voter is not None
         return self._voter
 
     async def next_chunk(self) -> tuple[NodeId, NodeId]:
-        """Return who sends a part of a snapshot, and to whom."""
+        """Wait until a snapshot chunk is sent, and return its sender and receiver."""
         await self._wait(CHUNK)
         assert self._chunk is not None
         return self._chunk
 
     def sent(self, node: "Node", outbox: list[Addressed]) -> None:
-        """What a node sends."""
+        """Inspect a node's outgoing messages for awaited events."""
         if CHUNK in self._waits:
             for each in outbox:
                 if isinstance(each.message, SnapshotChunk):
@@ -280,14 +281,14 @@ class Observer:
             waits.set_result(None)
 
     def events(self, life: "Life", events: list[Event | SnapshotSent | SnapshotInstalled]) -> None:
-        """What the Raft core tells."""
+        """Trace and count a node's Raft events, and check the election invariants."""
         name = life.node.name
         for event in events:
             life.node.world.note(name, event)
             match event:
                 case BecameLeader():
                     other = self._leaders.setdefault(event.term, name)
-                    assert other == name, f"{name} and {other} both lead in term {event.term}"
+                    assert other == name, f"{name} and {other} are both leaders in term {event.term}"
                     self._happened(None)
                     if len(self._leaders) > 1:
                         self.marks["leader change"] += 1
@@ -295,7 +296,7 @@ class Observer:
                 case SteppedDown():
                     self.marks[f"stepped down: {_short(event.reason)}"] += 1
                 case Truncated():
-                    self.marks["truncation"] += 1
+                    self.marks["log truncation"] += 1
                 case SnapshotSent():
                     self.marks["snapshot sent"] += 1
                 case SnapshotNeeded():
@@ -304,19 +305,20 @@ class Observer:
                     pass
 
     def _is_complete(self, life: "Life", term: int) -> None:
-        """A new leader has every entry that was committed in an earlier term (Raft: leader completeness).
+        """Assert that a new leader has every entry committed in an earlier term (Raft's leader completeness).
 
-        One that was paused may learn of its votes when a later term has a leader: of that one's entries it lacks some.
+        A paused candidate may win its election after a later term already has a leader. It may lack that leader's
+        entries.
         """
         seen, name = self._seen[life.node.name], life.node.name
         log, first = seen.log, min(seen.log, default=seen.applied + 1)
         for index in range(max(first, self.top - 200), self.top + 1):
             committed, newest = self._committed.get(index, (None, 0))
-            assert newest >= term or log.get(index) == committed, f"{name} leads without the committed entry {index}"
+            assert newest >= term or log.get(index) == committed, f"{name} was elected without committed entry {index}"
 
 
 def _short(reason: str) -> str:
-    for words in ("disk", "majority"):
+    for words in ("disk", "quorum"):
         if words in reason:
             return words
-    return "a later term"
+    return "higher term"

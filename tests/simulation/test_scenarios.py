@@ -1,4 +1,4 @@
-"""Scenarios by hand in the simulated world: what a seed once found, with nothing else in it."""
+"""Minimal scripted reproductions of bugs that the simulation found."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -19,7 +19,7 @@ TTL_S = 3
 
 
 def simulated(main: Callable[[World], Coroutine[Any, Any, None]]) -> None:
-    """Of three nodes the first stands first, then the second; nothing goes wrong by itself."""
+    """Run ``main`` on three nodes without random faults. The nodes' election timeouts increase with their index."""
 
     async def run(world: World) -> None:
         assert world.first == len(world.nodes) == 3
@@ -31,7 +31,9 @@ def simulated(main: Callable[[World], Coroutine[Any, Any, None]]) -> None:
             node.start()
         await world.observer.next_leader()
         assert world.leader is world.nodes[0]
-        await ask(world.nodes[0], lambda life: life.streams.create(Create("w", TEXT, TTL_S, None, False, b"", None)))
+        await ask(
+            world.nodes[0], lambda process: process.streams.create(Create("w", TEXT, TTL_S, None, False, b"", None))
+        )
         await main(world)
 
     with simulated_world() as loop:
@@ -45,17 +47,17 @@ async def ask(node: Node, what: Callable[[Life], Coroutine[Any, Any, Any]]) -> A
 
 
 async def append(node: Node) -> Any:
-    return await ask(node, lambda life: life.streams.append(Append("w", TEXT, b"more", False, None, None)))
+    return await ask(node, lambda process: process.streams.append(Append("w", TEXT, b"more", False, None, None)))
 
 
 def test_a_read_that_waits_for_the_node_to_lead_begins_the_window_anew() -> None:
-    """It was asked of a follower, which became the leader and answered it itself: nobody noted that."""
+    """Regression: a follower queued the read, became leader and served it, but did not renew the TTL."""
 
     async def main(world: World) -> None:
         first, second, third = world.nodes
         await asyncio.sleep(TTL_S - 0.5)
         world.end(first)
-        page = await ask(second, lambda life: life.streams.read("w", From.START))
+        page = await ask(second, lambda process: process.streams.read("w", From.START))
         assert isinstance(page, Page)
         assert world.leader is second
         await asyncio.sleep(TTL_S - 0.7)
@@ -66,7 +68,7 @@ def test_a_read_that_waits_for_the_node_to_lead_begins_the_window_anew() -> None
 
 
 def test_what_ended_for_a_leader_that_was_is_asked_of_the_one_that_is() -> None:
-    """A leader that hung saw a window's end, and was deposed before its log held that; the next one was given it."""
+    """A stalled leader proposes an expiry and is deposed before logging it. The proposal reaches the new leader."""
 
     async def main(world: World) -> None:
         first, second, third = world.nodes
@@ -77,7 +79,7 @@ def test_what_ended_for_a_leader_that_was_is_asked_of_the_one_that_is() -> None:
         meta = life.replica.store.committed.meta(ref) if ref is not None else None
         assert ref is not None
         assert meta is not None
-        assert isinstance(await ask(third, lambda life: life.streams.read("w", From.START)), Page)
+        assert isinstance(await ask(third, lambda process: process.streams.read("w", From.START)), Page)
         late = Expire("w", ref.id, meta.touched_at)
 
         async def expire(life: Life) -> Outcome:
@@ -90,7 +92,7 @@ def test_what_ended_for_a_leader_that_was_is_asked_of_the_one_that_is() -> None:
 
 
 def test_a_read_at_a_leader_that_has_committed_nothing_yet_begins_the_window_anew() -> None:
-    """It leads already, and cannot answer for some time: it asked nobody about the window, and noted nothing itself."""
+    """Regression: a leader that could not serve reads yet neither forwarded the TTL renewal nor recorded it."""
 
     async def main(world: World) -> None:
         first, second, third = world.nodes
@@ -102,7 +104,7 @@ def test_a_read_at_a_leader_that_has_committed_nothing_yet_begins_the_window_ane
             world.network.block(link, silent=True)
         assert second.core is not None
         assert second.core.role is Role.LEADER
-        reading = asyncio.ensure_future(ask(second, lambda life: life.streams.read("w", From.START)))
+        reading = asyncio.ensure_future(ask(second, lambda process: process.streams.read("w", From.START)))
         await asyncio.sleep(0.3)
         assert not reading.done()
         for link in links:
@@ -116,13 +118,13 @@ def test_a_read_at_a_leader_that_has_committed_nothing_yet_begins_the_window_ane
 
 
 def test_the_only_voter_that_is_left_leads_again() -> None:
-    """Time did not pass for it any more once it was by itself, and then it stepped down for one that it had removed."""
+    """Regression: a sole voter stopped ticking, so it never campaigned after a removed member made it step down."""
 
     async def main(world: World) -> None:
         first, second, third = world.nodes
 
         async def remove(gone: Node) -> None:
-            await ask(first, lambda life: life.endpoint.change(Remove(gone.name), "", handed_on=False))
+            await ask(first, lambda process: process.endpoint.change(Remove(gone.name), "", handed_on=False))
 
         async def hand_over(life: Life) -> None:
             life.replica.transfer_to(second.name)
@@ -132,11 +134,11 @@ def test_the_only_voter_that_is_left_leads_again() -> None:
         world.end(third)
         assert first.core is not None
         assert second.core is not None
-        await asyncio.sleep((36 - first.core._state.elapsed) % 30 * TICK_S)  # The quorum was counted a moment ago.
+        await asyncio.sleep((36 - first.core._state.elapsed) % 30 * TICK_S)  # Wait until just after a quorum check.
         first.disk.stalled = second.disk.stalled = 1
         await ask(first, hand_over)
         await asyncio.sleep(0.2)
-        assert second.core.role is Role.CANDIDATE, "its vote is not durable"
+        assert second.core.role is Role.CANDIDATE, "its own vote must not be durable yet"
         removing = asyncio.ensure_future(remove(second))
         await asyncio.sleep(1.8)
         assert first.core.membership.voters == (first.name,)
@@ -152,7 +154,7 @@ def test_the_only_voter_that_is_left_leads_again() -> None:
 
 
 def test_a_leader_whose_clock_was_wrong_from_the_start_ends_no_stream_by_date() -> None:
-    """An hour ahead, it deleted all that was due in that hour; there was no jump to be seen."""
+    """Regression: a leader that started an hour ahead saw no clock jump, and deleted all streams due in that hour."""
 
     async def main(world: World) -> None:
         first, second, third = world.nodes
@@ -163,26 +165,26 @@ def test_a_leader_whose_clock_was_wrong_from_the_start_ends_no_stream_by_date() 
         second.start()
         await asyncio.sleep(3)
         ends_ms = WALL_START_MS + round(world.loop.now_s * 1000) + 1_800_000
-        await ask(first, lambda life: life.streams.create(Create("d", TEXT, None, ends_ms, False, b"kept", None)))
-        assert await ask(first, lambda life: life.driver.transfer_leadership(second.name))
+        await ask(first, lambda process: process.streams.create(Create("d", TEXT, None, ends_ms, False, b"kept", None)))
+        assert await ask(first, lambda process: process.driver.transfer_leadership(second.name))
         await asyncio.sleep(5)
         assert world.leader is second
-        assert isinstance(await ask(third, lambda life: life.streams.read("d", From.START)), Page)
+        assert isinstance(await ask(third, lambda process: process.streams.read("d", From.START)), Page)
 
     simulated(main)
 
 
 def test_all_nodes_list_a_stream_that_a_read_gave_more_time() -> None:
-    """Only the leader knew of that: elsewhere it was taken for over."""
+    """Regression: only the leader knew about the renewal, so followers omitted the stream as expired."""
 
     async def main(world: World) -> None:
         first, _, third = world.nodes
-        await ask(first, lambda life: life.streams.create(Create("long", TEXT, 100, None, False, b"kept", None)))
+        await ask(first, lambda process: process.streams.create(Create("long", TEXT, 100, None, False, b"kept", None)))
         await asyncio.sleep(9)
-        assert isinstance(await ask(third, lambda life: life.streams.read("long", From.START)), Page)
+        assert isinstance(await ask(third, lambda process: process.streams.read("long", From.START)), Page)
         await asyncio.sleep(95)
         for node in world.nodes:
-            listed = await ask(node, lambda life: life.streams.list_streams("", "", 100))
+            listed = await ask(node, lambda process: process.streams.list_streams("", "", 100))
             assert [each.path for each in listed] == ["long"]
 
     simulated(main)

@@ -1,4 +1,4 @@
-"""One seed: a cluster of production nodes in a world that is drawn, in which things go wrong; then they do not."""
+"""One simulation run: build a cluster from a seed, inject faults, heal them, and check the results."""
 
 import asyncio
 import contextlib
@@ -16,40 +16,42 @@ from durable_streams_cluster.driver import driver
 from durable_streams_cluster.raft import FEATURE_LEVEL, Remove, Role, Settings
 from durable_streams_cluster.raft.quorum import is_majority
 from durable_streams_cluster.streams.commands import Append, Create
-from tests.simulation.bounds import BOUNDS, set_bounds
-from tests.simulation.churn import KINDS as CHURN
+from tests.simulation.churn import KINDS as CHURN_FAULTS
 from tests.simulation.churn import ask_for
 from tests.simulation.clients import AGAIN, CLOSING, PLAIN, TEXT, WINDOWS, BrokenConnection, Client, Rusher
 from tests.simulation.disk import SimDisk
-from tests.simulation.elections import KINDS
+from tests.simulation.election_faults import KINDS
 from tests.simulation.faults import Faults
+from tests.simulation.knobs import BOUNDS, set_bounds
+from tests.simulation.live_readers import Tail
 from tests.simulation.loop import VirtualLoop, context_of
 from tests.simulation.network import Network, Weather
 from tests.simulation.node import NEXT_LEVEL, Life, Node
-from tests.simulation.notes import Editor
 from tests.simulation.observer import Observer
-from tests.simulation.rows import Scribe
-from tests.simulation.tails import Tail
-from tests.simulation.workshop import Workshop
+from tests.simulation.state_workload import Scribe
+from tests.simulation.subscription_workload import Workshop
+from tests.simulation.yjs_workload import Editor
 from tests.support.history.checker import Bounds, check
 from tests.support.history.records import Recorder, dump
 
 LEAST_ACKED, LEAST_FAULTS = 500, 5
 SAFETY_S, AT_MOST_S = 8.0, 60.0
 TRICKLED_S = 180.0
-"""In place of ``AT_MOST_S``, to come to ``LEAST_ACKED`` entry by entry: with 64 ms there and back, 15 entries are
-committed in a second, and fewer than half are writes whose client still waits."""
+"""Replaces ``AT_MOST_S`` as the time to reach ``LEAST_ACKED`` when entries are replicated one at a time.
+
+With a round trip of 64 ms, 15 entries commit per second, and fewer than half are writes whose client is still waiting.
+"""
 SETTLED_S = 60.0
-"""After everything was healed, each node is a voter within so long."""
+"""Deadline for every node to become a voter after the faults are healed."""
 PACE = 50.0
-"""Acknowledged writes in a second; clients that come to more have more time between two."""
+"""Target rate of acknowledged writes per second. Clients slow down when they exceed it."""
 WRITABLE_S = 12.0
-"""After everything was healed, each node takes writes within so long."""
+"""Deadline for every node to accept a write after the faults are healed."""
 EQUAL_S = 10.0
 
 
 class Result(NamedTuple):
-    """What became of a seed."""
+    """The outcome of one seed."""
 
     seed: int
     nodes: int
@@ -63,7 +65,7 @@ class Result(NamedTuple):
 
 
 class World:
-    """See the module; everything is drawn from ``seed``."""
+    """The cluster, its environment and its clients. Every random choice derives from ``seed``."""
 
     def __init__(self, seed: int, loop: VirtualLoop, *, traces: bool = False) -> None:
         draw = Random(seed)
@@ -76,9 +78,9 @@ class World:
         self.observer = Observer()
         self.observer.marks = self.marks
         self.first = draw.choice((1, 3, 3, 3, 5, 5))
-        """Nodes that begin the cluster; one alone is joined by two."""
+        """Number of founding members. Two more nodes join a single founder."""
         trickles = self.trickles = draw.random() < 0.4 and self.first > 1
-        """Entry by entry, so that there are moments between them."""
+        """Whether entries are replicated one at a time, so that faults can occur between any two."""
         self.settings = Settings(
             window_messages=1 if trickles else draw.choice((2, 64)),
             message_bytes=1 if trickles else draw.choice((400, 1 << 20)),
@@ -92,9 +94,9 @@ class World:
         self._draw = draw
         self.ever: list[Node] = []
         self.nodes: list[Node] = []
-        """Those that are in use."""
+        """The nodes that have not been retired."""
         self.leaving: set[NodeId] = set()
-        """Those whose removal was asked for, and may yet happen."""
+        """Nodes whose removal was requested and may still take effect."""
         self.moving = False
         for _ in range(self.first):
             self.add()
@@ -104,13 +106,13 @@ class World:
         while len(self.nodes) < 3:
             self.add([self.nodes[0].address])
         self.mixed = draw.random() < 0.4
-        """Some begin with the build before this one; as they are started again, they change it."""
+        """Whether some nodes start on the older build. Restarts then upgrade and downgrade nodes."""
         for node in self.nodes if self.mixed else ():
             node.level = draw.choice((FEATURE_LEVEL, FEATURE_LEVEL, NEXT_LEVEL))
         self.spread = draw.choice((1, 4, 30, 30))
-        """Of election timeouts, in ticks."""
+        """Range of the random part of election timeouts, in ticks."""
         set_bounds(draw)
-        self.faults = Faults(self, Random(draw.getrandbits(62)), KINDS | CHURN)
+        self.faults = Faults(self, Random(draw.getrandbits(62)), KINDS | CHURN_FAULTS)
         self.clients = [Client(self, number, Random(draw.getrandbits(62))) for number in range(draw.randint(8, 14))]
         self.clients += [Rusher(self, 100 + number, Random(draw.getrandbits(62))) for number in range(3)]
         self.scribe = Scribe(self, 200, Random(draw.getrandbits(62)))
@@ -124,7 +126,7 @@ class World:
         self.acked = self.closed = 0
         self.resting = False
         self.goes_on = asyncio.Event()
-        """Clients do something."""
+        """Cleared to pause the clients."""
         self.goes_on.set()
         self.forks: list[str] = []
         self.ends: dict[str, list[str]] = {}
@@ -135,7 +137,7 @@ class World:
         return self.history.now(self.loop.now_s)
 
     def ahead(self) -> float:
-        """By how much clients slow down, to come to so much and not to much more."""
+        """Return the factor for the clients' pauses that keeps the write rate near ``PACE``."""
         return 1.0 if self.acked < PACE * self.loop.now_s or self.faults.stopped else 4.0
 
     def note(self, who: str, what: object) -> None:
@@ -144,16 +146,16 @@ class World:
 
     @property
     def leader(self) -> Node | None:
-        """The newest that leads."""
+        """The leader with the highest term, if any."""
         leading = [node for node in self.nodes if node.core is not None and node.core.role is Role.LEADER]
         return max(leading, key=lambda node: node.core.term if node.core else 0, default=None)
 
     def named(self, name: NodeId) -> Node:
-        """The node of this name."""
+        """Return the node with this name, even if it is retired."""
         return next(node for node in self.ever if node.name == name)
 
     def add(self, join: Sequence[str] = ()) -> Node:
-        """A machine more, with an empty disk and a name that nobody had."""
+        """Create a node with an empty disk and a new name, without starting it."""
         draw = self._draw
         node = Node(self, NodeId(f"n{len(self.ever) + 1}"), Random(draw.getrandbits(62)))
         node.rate = 1 + draw.uniform(-self.drift, self.drift)
@@ -165,54 +167,54 @@ class World:
         return node
 
     def retire(self, node: Node) -> None:
-        """It was removed: its process ends, and its disk is never used again."""
+        """Stop a removed node permanently."""
         if node in self.nodes:
-            self.note(node.name, "is not used any more")
+            self.note(node.name, "retired")
             self.end(node)
             self.nodes.remove(node)
 
     def may_lose(self, node: Node) -> bool:
-        """Whether the others of each membership that anybody may go by are a majority that stays, and is whole."""
+        """Return whether every possibly effective membership keeps an intact majority without this node."""
         for membership in self.observer.memberships():
             whole = {each.node for each in membership.members if self.observer.is_whole(each)}
             whole -= {*self.leaving, node.name}
-            # Learners may be voters in a moment.
+            # Count learners too, since they may be promoted at any moment.
             if not (is_majority(whole, membership.voters) and is_majority(whole, membership.nodes)):
                 return False
         return True
 
     def end(self, node: Node, *, power: bool = False) -> None:
-        """Its process ends, at once."""
+        """Kill the node's process. With ``power``, unsynced writes may also be lost."""
         if node.life is None:
             return
-        self.note(node.name, "its power is cut" if power else "ends")
+        self.note(node.name, "power cut" if power else "killed")
         node.life.end()
         if power:
-            self.marks["crash with loss"] += node.disk.cut() > 0
+            self.marks["unsynced writes lost"] += node.disk.cut() > 0
         else:
             node.disk.kill()
 
     def start(self, node: Node) -> None:
         if node.life is None and node in self.nodes:
-            self.note(node.name, "starts")
-            # Whoever starts it knows where the others are now.
+            self.note(node.name, "started")
+            # The operator supplies the peers' current addresses.
             node.initial = {name: self.named(name).address for name in node.initial}
             others = [each.address for each in self.nodes if each is not node]
-            if not set(node.initial.values()) & set(others):  # Nobody is there any more of whom it was told.
+            if not set(node.initial.values()) & set(others):  # None of the other founding members is left.
                 node.join = others
             node.start()
 
     def node_failed(self, life: Life, error: BaseException) -> None:
-        """A process that cannot go on ends itself; unless its disk failed, it had no reason to."""
+        """Handle a fatal error and restart the node. It is a violation unless an injected fault explains it."""
         node = life.node
-        self.note(node.name, f"fails: {error}")
+        self.note(node.name, f"failed: {error}")
         if isinstance(error, CorruptData) and node.disk.bad:
             assert node.identity is not None
-            assert node.identity.others, f"{node.name} is damaged, and knows nobody to ask"
+            assert node.identity.others, f"{node.name} is corrupt and has no peers to repair from"
             node.marked = True
-            self.marks["damage found"] += 1
+            self.marks["corruption detected"] += 1
         elif isinstance(error, FromNewerBuild) and node.level != NEXT_LEVEL:
-            self.marks["older build refused"] += 1
+            self.marks["downgrade rejected"] += 1
             node.oldest = NEXT_LEVEL
         elif str(error) != "the disk failed":
             self.wrong.append(f"{node.name} failed: {error}")
@@ -231,7 +233,7 @@ class World:
             await self._grown()
         running.append(asyncio.ensure_future(faults.run()))
         await self._until(lambda: faults.count >= LEAST_FAULTS and not faults.elections, SAFETY_S, AT_MOST_S)
-        self.note("world", "is healed")
+        self.note("world", "all faults healed")
         self.goes_on.clear()
         self._heal()
         await self._settled()
@@ -249,7 +251,7 @@ class World:
         await self._equal()
         leader = self.leader
         if self.mixed and leader is not None and leader.life is not None:
-            self.marks["upgraded"] += leader.life.replica.levels.used == NEXT_LEVEL
+            self.marks["cluster upgraded"] += leader.life.replica.levels.used == NEXT_LEVEL
         await asyncio.sleep(1)
         for tail in self.tails:
             tail.finish()
@@ -267,7 +269,7 @@ class World:
     def _look_at(self, running: list["asyncio.Task[None]"]) -> None:
         for task in running[: len(self.clients)]:
             if not task.done():
-                self.wrong.append("a client waits for ever")
+                self.wrong.append("a client did not finish")
             elif not task.cancelled() and task.exception() is not None:
                 raise task.exception()  # type: ignore[misc]
 
@@ -286,7 +288,7 @@ class World:
             self.start(node)
 
     async def _grown(self) -> None:
-        """Two have joined, and the weather begins: who loses a fifth of all messages is never close behind for long."""
+        """Let two nodes join over a reliable network. With 20% loss, a learner never stays caught up for long."""
         weather = self.network.weather
         usual = weather.loses, weather.doubles, weather.reorders
         weather.loses = weather.doubles = weather.reorders = 0.0
@@ -295,13 +297,13 @@ class World:
         self.nodes[0].join = [node.address for node in self.nodes[1:]]
 
     async def _settled(self) -> None:
-        """Who was to go is gone, and everybody else has become a voter."""
+        """Wait until all requested removals are complete and all remaining nodes are voters."""
         begun = self.loop.now_s
         while self.loop.now_s - begun < SETTLED_S and not self.wrong:
             leader = self.leader
             if leader is not None and leader.core is not None and leader.core.may_propose:
                 membership = leader.core.membership
-                for node in list(self.nodes):  # An operator who was not answered looks again.
+                for node in list(self.nodes):  # A removal may have succeeded without a response.
                     gone = node.identity is not None and node.identity.incarnation in membership.removed
                     if gone and not node.marked:
                         self.retire(node)
@@ -315,7 +317,7 @@ class World:
                 if not going and there == {each.node for each in voters} == set(membership.nodes):
                     return
             await asyncio.sleep(0.1)
-        self.wrong.append(f"not all are voters {SETTLED_S} s after all is well: {self._state()}")
+        self.wrong.append(f"not all nodes are voters {SETTLED_S} s after healing: {self._state()}")
 
     async def _create_all(self) -> None:
         async def create(path: str) -> None:
@@ -327,7 +329,7 @@ class World:
         await asyncio.gather(*map(create, (*PLAIN, *AGAIN, *WINDOWS, *CLOSING)))
 
     async def _writable(self) -> None:
-        """Every node takes a write within a bound, once what waited is done: a link may carry ten entries a second."""
+        """Check that every node accepts a write in time once the backlog has drained (at worst 10 entries/s)."""
         await self._until(self._is_idle, 0.0, SETTLED_S)
         self.clients[0].patience_s = 15.0
         begun = self.loop.now_s
@@ -347,7 +349,7 @@ class World:
                     self.clients[0].settle(op, answer)
                     break
                 if self.loop.now_s - begun > WRITABLE_S:
-                    self.wrong.append(f"{node.name} takes no write {WRITABLE_S} s after all is well: {self._state()}")
+                    self.wrong.append(f"{node.name} is not writable {WRITABLE_S} s after healing: {self._state()}")
                     return
                 await asyncio.sleep(0.1)
 
@@ -366,7 +368,7 @@ class World:
         )
 
     async def _read_all(self) -> None:
-        """Every stream, at every node."""
+        """Read every stream without a TTL from every node."""
         client = self.clients[0]
         for node in self.nodes:
             for path in (*PLAIN, *AGAIN, *CLOSING, *self.forks):
@@ -377,25 +379,25 @@ class World:
                     )
                 except (BrokenConnection, ClusterError, ConnectionRefusedError) as error:
                     op.answered = self.now()
-                    self.wrong.append(f"{node.name} does not answer though all is well: {error!r}")
+                    self.wrong.append(f"{node.name} cannot serve reads after healing: {error!r}")
                     return
                 client.settle(op, found)
                 assert not isinstance(found, Page) or found.up_to_date
 
     async def _equal(self) -> None:
-        """All replicas come to hold the same."""
+        """Check that all replicas converge on the same data."""
         begun = self.loop.now_s
         while self.loop.now_s - begun < EQUAL_S and not self.wrong:
             held = [node.disk.shown() for node in self.nodes]
             if all(each == held[0] for each in held):
                 return
             await asyncio.sleep(0.2)
-        self.wrong.append(f"the replicas do not come to hold the same: {self._state()}")
+        self.wrong.append(f"replicas did not converge: {self._state()}")
 
 
 @contextlib.contextmanager
 def simulated() -> Iterator[VirtualLoop]:
-    """A loop, and a disk of its own in the driver's place of one; afterwards, all is as it was, bounds too."""
+    """Yield a virtual-time loop with the driver's disk replaced. Restore the disk and all knobs afterwards."""
     usual = [(module, name, getattr(module, name)) for module, name, _ in BOUNDS]
     loop, disk = VirtualLoop(), driver.Disk
     driver.Disk = SimDisk  # type: ignore[misc, assignment]
@@ -415,7 +417,7 @@ def run(seed: int, *, traces: bool = False) -> Result:
     with simulated() as loop:
         world = World(seed, loop, traces=traces)
         try:
-            # What a process had not begun when it ended never begins.
+            # A killed process leaves coroutines that were never started.
             warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
             loop.run_until_complete(world.run())
         except AssertionError as error:
@@ -424,7 +426,7 @@ def run(seed: int, *, traces: bool = False) -> Result:
         if not world.wrong:
             world.wrong += check(world.history.ops, Bounds(early=0.03 + world.drift))
         if not world.wrong and (world.acked < LEAST_ACKED or world.faults.count < LEAST_FAULTS):
-            world.wrong.append(f"it came to {world.acked} acknowledged writes and {world.faults.count} faults only")
+            world.wrong.append(f"too little progress: {world.acked} acknowledged writes, {world.faults.count} faults")
     digest = crc32(dump(world.history.ops), world.network.digest)
     for what, count in world.network.counts.items():
         world.marks[f"message {what}"] += count

@@ -1,4 +1,4 @@
-"""Raw requests into an ASGI application, raw responses out: what the scripts of this folder speak."""
+"""In-process ASGI client that sends raw requests and formats the raw responses for data-driven scripts."""
 
 import asyncio
 import json
@@ -14,7 +14,7 @@ ON_EVERY_RESPONSE = frozenset(h.COMMON)
 
 
 class Exchange:
-    """One request and what came back: messages as the application sent them."""
+    """One request and the response messages that the application sent for it."""
 
     def __init__(self, method: str, target: bytes, headers: list[tuple[bytes, bytes]], body: list[bytes]) -> None:
         self.method = method
@@ -26,13 +26,13 @@ class Exchange:
         self.pieces: list[bytes] = []
         self.ended = False
         self.offers = True
-        """The server takes what is pushed."""
+        """Whether the scope offers the server's push extension."""
         self.pushed = 0
-        """Pieces that were pushed, not sent."""
+        """Number of chunks that arrived through the push extension instead of ``send``."""
         self.full = self.fills = False
-        """The client takes nothing, or nothing after the next piece: what is sent waits until ``take``."""
+        """Whether the client stops reading now, or after the next pushed chunk. ``send`` blocks until ``take``."""
         self.stays_open = False
-        """More of the body could come after what is there."""
+        """Whether the request body continues after the queued chunks."""
         self._moved = asyncio.Event()
         self._taken = asyncio.Event()
         self._left = False
@@ -64,17 +64,17 @@ class Exchange:
         return self._task is not None and self._task.done()
 
     def leave(self) -> None:
-        """The client closes the connection."""
+        """Close the client's connection."""
         self._left = True
         self._moved.set()
 
     def come(self, chunk: bytes) -> None:
-        """More of the body arrives."""
+        """Deliver another chunk of the request body."""
         self._chunks.append(chunk)
         self._moved.set()
 
     def cut(self) -> None:
-        """The server dies; an answer that was under way never comes."""
+        """Simulate a server crash by cancelling the request in flight."""
         if self._task is not None:
             self._task.cancel()
 
@@ -88,8 +88,8 @@ class Exchange:
         return {"type": "http.disconnect"}
 
     def _push(self, body: bytes, chunk: bytes) -> bool:
-        assert self.pieces, "what is pushed follows something that was sent"
-        assert not self.ended, "nothing follows the end"
+        assert self.pieces, "push before the first body chunk was sent"
+        assert not self.ended, "data after the end of the response"
         assert chunk == b"%x\r\n%b\r\n" % (len(body), body)
         if self.full or self._left:
             return False
@@ -99,7 +99,7 @@ class Exchange:
         return True
 
     def take(self) -> None:
-        """The client takes what it is sent again."""
+        """Resume reading the response."""
         self.full = False
         self._taken.set()
 
@@ -108,13 +108,13 @@ class Exchange:
             self._taken.clear()
             await self._taken.wait()
         if message["type"] == "http.response.start":
-            assert self.status is None, "a response starts once"
+            assert self.status is None, "response started twice"
             self.status, self.answered = message["status"], list(message["headers"])
             assert all(name == name.lower() for name, _ in self.answered)
-            assert set(self.answered) >= ON_EVERY_RESPONSE, "CORS and security headers are on every response"
+            assert set(self.answered) >= ON_EVERY_RESPONSE, "response lacks CORS or security headers"
         else:
-            assert self.status is not None, "a body follows a start"
-            assert not self.ended, "nothing follows the end"
+            assert self.status is not None, "body before the start of the response"
+            assert not self.ended, "data after the end of the response"
             self.pieces.append(message.get("body", b""))
             self.ended = not message.get("more_body", False)
 
@@ -127,8 +127,9 @@ class Exchange:
 
 
 def parse(text: str) -> Exchange:
-    """A request as text: request line, headers, an empty line, body. ``\\xNN`` and the like are bytes; a line ``+++``
-    divides the body into chunks.
+    r"""Parse a request: a request line, headers, an empty line and the body.
+
+    Escapes such as ``\xNN`` denote bytes, and a ``+++`` line separates body chunks.
     """
     head, _, body = text.partition("\n\n")
     first, *rest = head.split("\n")
@@ -149,14 +150,14 @@ def _byte(match: re.Match[bytes]) -> bytes:
 
 
 def shown(exchange: Exchange) -> str:
-    """The response as text: status, headers, and the body's lines behind ``> ``; an error in one line.
+    """Format the response as its status, headers, and body lines prefixed with ``> ``. Errors take one line.
 
-    What is on every response, and what must be on every error, is checked and left out.
+    Headers that every response or every error must have are asserted and omitted.
     """
     length = exchange.header(b"content-length")
     taken = {*ON_EVERY_RESPONSE}
     if length is not None and exchange.method != "HEAD":
-        assert int(length) == len(exchange.body), "the length is the body's"
+        assert int(length) == len(exchange.body), "Content-Length does not match the body"
         taken.add((b"content-length", length))
     first, lines = str(exchange.status), _lines(exchange.body)
     if exchange.status is not None and exchange.status >= 400:
@@ -164,7 +165,7 @@ def shown(exchange: Exchange) -> str:
         taken |= {(b"content-type", b"application/json"), (b"cache-control", b"no-store")}
         if exchange.body:
             error = json.loads(exchange.body)["error"]
-            assert exchange.status not in {400, 413, 414} or "field" in error, "a refusal names what is wrong"
+            assert exchange.status not in {400, 413, 414} or "field" in error, "error does not name the invalid field"
             about = "".join(f" {key}={value}" for key, value in error.items() if key not in {"code", "message"})
             first, lines = f"{first} {error['code']}{about}: {error['message']}", []
     headers = [header for header in exchange.answered if header not in taken]

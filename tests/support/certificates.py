@@ -1,4 +1,4 @@
-"""Certificates for tests, as files."""
+"""Certificate files for tests."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -11,7 +11,7 @@ HOSTS = ("localhost", "127.0.0.1")
 
 
 class Office:
-    """An authority, and the folder that its papers are in."""
+    """A certificate authority that writes its certificates and keys to a directory."""
 
     def __init__(self, folder: Path, name: str = "ca") -> None:
         self.folder = folder
@@ -23,7 +23,7 @@ class Office:
         return vouched(self._papers, name, HOSTS, datetime.now(UTC), lasts)
 
     def files(self, name: str, *, asks: bool = False) -> TlsFiles:
-        """A certificate for ``name``, of one who ``asks`` others for theirs."""
+        """Issue a certificate for ``name`` and return its files. With ``asks``, include the CA to verify peers."""
         self.write(name, self.papers(name))
         return TlsFiles(
             str(self.folder / f"{name}.crt"), str(self.folder / f"{name}.key"), str(self.ca) if asks else None

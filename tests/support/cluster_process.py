@@ -1,4 +1,4 @@
-"""Several nodes under one process, as ``durable-streams cluster up`` runs them, on free loopback ports."""
+"""A local cluster run by ``durable-streams cluster up`` on free loopback ports."""
 
 import contextlib
 import os
@@ -16,10 +16,10 @@ PORTS_APART, PORTS_EACH = 10, 4
 
 
 class LocalCluster(Server):
-    """``cluster up`` on one data directory and one base port."""
+    """A ``cluster up`` supervisor with a fixed data directory and base port."""
 
     def __init__(self, folder: Path, nodes: int = 3, **settings: str) -> None:
-        """``settings`` of all nodes, as ``long_poll_timeout="500ms"``."""
+        """Configure the cluster. ``settings`` apply to all nodes, for example ``long_poll_timeout="500ms"``."""
         super().__init__(folder, **settings)
         self.nodes = nodes
         self.base_port = free_base_port(nodes)
@@ -30,7 +30,7 @@ class LocalCluster(Server):
 
     @property
     def urls(self) -> list[str]:
-        """Of each node."""
+        """The HTTP base URL of each node."""
         return [f"http://{LOOPBACK}:{self.base_port + PORTS_APART * number}" for number in range(self.nodes)]
 
     @property
@@ -39,7 +39,7 @@ class LocalCluster(Server):
 
     @property
     def targets(self) -> list[str]:
-        """Each node's listener for clients."""
+        """The gRPC address of each node."""
         return [f"{LOOPBACK}:{self.base_port + PORTS_APART * number + 1}" for number in range(self.nodes)]
 
     def command(self) -> list[str]:
@@ -49,21 +49,21 @@ class LocalCluster(Server):
 
     @property
     def pids(self) -> dict[str, int]:
-        """Of the nodes, at the start."""
+        """The process ID of each node when the cluster started."""
         assert self.process is not None
         found = re.search(r" pids=(\S+) ", self.process.ready_line)
         assert found, self.process.ready_line
         return dict(zip(self.names, map(int, found[1].split(",")), strict=True))
 
     def leader(self) -> str:
-        """Who says that it leads. When all are ready none may, for a moment, on a machine that stood still."""
+        """Wait for a leader and return its name. A stalled machine can leave a ready cluster briefly without one."""
         leaders: list[str] = []
 
         def found() -> bool:
             leaders.extend(self._leaders())
             return bool(leaders)
 
-        until(found, "nobody leads")
+        until(found, "no leader was elected")
         return leaders[0]
 
     def _leaders(self) -> list[str]:
@@ -80,7 +80,7 @@ class LocalCluster(Server):
 
 
 def free_base_port(nodes: int) -> int:
-    """The first of so many nodes' ports, all of them free now."""
+    """Reserve the ports of ``nodes`` nodes and return the first."""
     for _ in range(200):
         base = free_ports(1)[0]
         wanted = [base + PORTS_APART * node + each for node in range(nodes) for each in range(PORTS_EACH)]
@@ -94,8 +94,8 @@ def kill(pid: int) -> None:
 
 
 def until_gone(pids: list[int]) -> None:
-    """Wait until none of these processes runs. Not by ``os.pidfd_open``, which the Python of conda-forge lacks."""
-    until(lambda: not any(map(is_running, pids)), lambda: f"{list(filter(is_running, pids))} still run")
+    """Wait until all these processes have exited. This polls because conda-forge's Python lacks ``os.pidfd_open``."""
+    until(lambda: not any(map(is_running, pids)), lambda: f"still running: {list(filter(is_running, pids))}")
 
 
 def is_running(pid: int) -> bool:
@@ -103,13 +103,13 @@ def is_running(pid: int) -> bool:
         status = Path(f"/proc/{pid}/status").read_text()
     except (FileNotFoundError, ProcessLookupError):
         return False
-    # It is called a zombie when its first thread has ended, and holds ports and locks until the last one has.
+    # A process is a zombie once its main thread exits, but it holds ports and locks until its last thread does.
     return not ("State:\tZ" in status and "Threads:\t1\n" in status)
 
 
 @contextlib.contextmanager
 def running_cluster(nodes: int = 3, folder: Path | None = None, **settings: str) -> Iterator[LocalCluster]:
-    """A cluster for the length of a block; no process stays behind."""
+    """Run a cluster for the duration of the block, and leave no process running."""
     with contextlib.ExitStack() as stack:
         place = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="durable-streams-")))
         cluster = stack.enter_context(running(LocalCluster(place, nodes, **settings)))
@@ -119,7 +119,7 @@ def running_cluster(nodes: int = 3, folder: Path | None = None, **settings: str)
 
 @contextlib.contextmanager
 def typed_to(cluster: LocalCluster) -> Iterator[Process]:
-    """Start the cluster with a standard input that ``Process.type`` writes to; however the block ends, none is left."""
+    """Run the cluster with a standard input pipe for ``Process.type``, and leave no process running."""
     process = cluster.launch(typed_to=True)
     try:
         process.wait_ready()

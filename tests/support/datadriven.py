@@ -1,20 +1,20 @@
-"""Runs the scripts in ``testdata/*.txt``: commands and what each must print, in a file that reads like a dialogue.
+"""Runner for the data-driven scripts in ``testdata/*.txt``, which list commands and their expected output.
 
 ::
 
-    # A comment. Blank lines between blocks are free.
+    # A comment. Blank lines between blocks are ignored.
     append s producer=a epoch=0 seqs=(0, 1) type="text/plain; charset=utf-8" close
-    lines of input, if the command wants any
+    optional lines of input
     ----
-    what the command must print
+    expected output
 
-The command's line is a name, then words (``s``, ``close``) and arguments: ``key=text``, ``key="as in \\"JSON\\""`` or
-``key=(a, b)``. Input and output are as they stand, comments and all. Output ends at the first blank line; output that
-has blank lines itself stands between two pairs of ``----``. ``pytest --rewrite`` puts what was printed in the place of
-what was expected; the diff is then the review.
+A command line consists of a name, positional words (``s``, ``close``) and arguments: ``key=text``, ``key="JSON
+string"`` or ``key=(a, b)``. Input and output are taken verbatim, including lines that look like comments. Output ends
+at the first blank line; output that contains blank lines is enclosed in two pairs of ``----``. ``pytest --rewrite``
+replaces the expected output with the actual output, so that the change can be reviewed as a diff.
 
-A handler must look at every word and argument of its command: one that nobody asked for is an error, so that a typing
-mistake in a script cannot pass for a test.
+A handler must consume every word and argument of its command. An unused one is an error, so that a typo in a script
+cannot go unnoticed.
 """
 
 import difflib
@@ -34,11 +34,11 @@ _TOKEN = re.compile(
 
 
 class ScriptError(AssertionError):
-    """A script is malformed, or its output is not the expected one; the message begins with file and line."""
+    """A script is malformed or its output differs. The message starts with the file name and line number."""
 
 
 class Command:
-    """One command of a script: its name, its words and arguments, and the lines below it."""
+    """One command of a script, with its name, words, arguments and input."""
 
     def __init__(self, line: str, where: str = "script:1", input_text: str = "") -> None:
         self.line, self.where, self.input = line, where, input_text
@@ -46,11 +46,11 @@ class Command:
         self._words: list[str] = []
         self._args: dict[str, str | tuple[str, ...]] = {}
         if re.search(r"[\s=\"()]", self.name):
-            raise self.error("a line begins with the name of a command")
+            raise self.error("line must start with a command name")
         while rest := rest.strip():
             token = _TOKEN.match(rest)
             if token is None:
-                raise self.error(f"cannot read {rest!r}")
+                raise self.error(f"cannot parse {rest!r}")
             self._take(token)
             rest = rest[token.end() :]
 
@@ -59,7 +59,7 @@ class Command:
         if key is None:
             self._words.append(word if phrase is None else self._unquoted(phrase))
         elif key in self._args:
-            raise self.error(f"{key} is given twice")
+            raise self.error(f"duplicate argument: {key}")
         elif group is not None:
             self._args[key] = tuple(item.strip() for item in group.split(",")) if group.strip() else ()
         else:
@@ -69,67 +69,67 @@ class Command:
         try:
             return str(json.loads(text, strict=False))
         except ValueError as error:
-            raise self.error(f"{text} is not a string as in JSON: {error}") from None
+            raise self.error(f"{text} is not a valid JSON string: {error}") from None
 
     def error(self, message: str) -> ScriptError:
-        """For handlers too: an error that names this line."""
+        """Return an error that cites this command's line. Handlers may use it too."""
         return ScriptError(f"{self.where}: {self.line}\n{message}")
 
     def word(self, default: str | None = None) -> str:
-        """The next word, in the order of the line."""
+        """Consume and return the next positional word."""
         if self._words:
             return self._words.pop(0)
         if default is None:
-            raise self.error("one more word is needed")
+            raise self.error("missing positional word")
         return default
 
     def words(self) -> tuple[str, ...]:
-        """All the words that are left."""
+        """Consume and return all remaining words."""
         taken, self._words = tuple(self._words), []
         return taken
 
     def flag(self, name: str) -> bool:
-        """Whether this word is among those that are left. Ask for flags before words."""
+        """Consume the word ``name`` if it is present, and return whether it was. Call this before ``word``."""
         if name not in self._words:
             return False
         self._words.remove(name)
         return True
 
     def has(self, key: str) -> bool:
-        """Whether an argument is given; leaves it there."""
+        """Return whether an argument is present, without consuming it."""
         return key in self._args
 
     def text(self, key: str, default: str | None = None) -> str:
-        """The argument ``key=text``."""
+        """Consume the argument ``key=text``."""
         value = self._args.pop(key, default)
         if not isinstance(value, str):
-            raise self.error(f"needs {key}=TEXT")
+            raise self.error(f"missing argument: {key}=TEXT")
         return value
 
     def number(self, key: str, default: int | None = None) -> int:
-        """The argument ``key=123``."""
+        """Consume the argument ``key=123``."""
         text = self.text(key, None if default is None else str(default))
         if not re.fullmatch(r"-?\d+", text):
             raise self.error(f"{key}={text} is not a number")
         return int(text)
 
     def many(self, key: str, default: Sequence[str] = ()) -> tuple[str, ...]:
-        """The argument ``key=(a, b)``; ``key=a`` is a list of one."""
+        """Consume the argument ``key=(a, b)``. ``key=a`` yields a single item."""
         value = self._args.pop(key, tuple(default))
         return (value,) if isinstance(value, str) else value
 
     def check_used(self) -> None:
-        """Raise when the handler left a word or an argument alone."""
+        """Raise if the handler did not consume every word and argument."""
         unused = [*self._words, *(f"{key}=" for key in self._args)]
         if unused:
-            raise self.error(f"nobody asked for: {', '.join(unused)}")
+            raise self.error(f"unused arguments: {', '.join(unused)}")
 
 
 Handler = Callable[[Command], str]
 
 
 def run_script(path: Path, handler: Handler, rewrite: bool = False) -> None:
-    """Give each command of the script to the handler; raise on the first output that is not the expected one."""
+    """Pass each command of the script to the handler, and raise at the first unexpected output."""
     __tracebackhide__ = True
     text = path.read_bytes().decode()
     lines, result, at, ran = text.removesuffix("\n").split("\n"), [], 0, 0
@@ -152,7 +152,7 @@ def run_script(path: Path, handler: Handler, rewrite: bool = False) -> None:
             result.append("")
         at, ran = end, ran + 1
     if not ran:
-        raise ScriptError(f"{path.name}: no command in it")
+        raise ScriptError(f"{path.name}: script has no commands")
     accepted = "\n".join(result).rstrip("\n") + "\n"
     if rewrite and accepted != text:
         path.write_bytes(accepted.encode())
@@ -171,7 +171,7 @@ def _run(command: Command, handler: Handler) -> list[str]:
 
 
 def _expected(lines: list[str], fence: int, where: str) -> tuple[list[str], int]:
-    """The expected output of the block whose first fence is at ``fence``, and the line after it."""
+    """Return the expected output of the block whose first fence is at ``fence``, and the index of the next line."""
     start = fence + 1
     if lines[start : start + 1] != [FENCE]:
         end = next((n for n in range(start, len(lines)) if not lines[n].strip()), len(lines))
@@ -179,26 +179,26 @@ def _expected(lines: list[str], fence: int, where: str) -> tuple[list[str], int]
     for end in range(start + 1, len(lines) - 1):
         if lines[end] == lines[end + 1] == FENCE:
             return lines[start + 1 : end], end + 2
-    raise ScriptError(f"{where}: the output opened by two {FENCE} is not closed by two")
+    raise ScriptError(f"{where}: output opened with a double {FENCE} is not closed")
 
 
 def _block(actual: list[str], command: Command) -> list[str]:
-    """The output as it stands below the first fence."""
+    """Return the lines that follow the first fence, with double fences if the output needs them."""
     if all(line.strip() and line != FENCE for line in actual):
         return actual
     if any(pair == (FENCE, FENCE) for pair in itertools.pairwise(actual)) or actual[-1] == FENCE:
-        raise command.error(f"output with {FENCE} lines that would end its own fence")
+        raise command.error(f"output contains {FENCE} lines that would close its own fence")
     return [FENCE, *actual, FENCE, FENCE]
 
 
 def _difference(command: Command, expected: list[str], actual: list[str]) -> str:
-    diff = difflib.unified_diff(expected, actual, "expected", "printed", lineterm="", n=5)
-    return "\n".join([f"{command.where}: {command.line}", *diff, "(pytest --rewrite accepts what was printed)"])
+    diff = difflib.unified_diff(expected, actual, "expected", "actual", lineterm="", n=5)
+    return "\n".join([f"{command.where}: {command.line}", *diff, "(run pytest --rewrite to accept the actual output)"])
 
 
 def scripts(test_file: str, pattern: str = "*.txt") -> list[Path]:
-    """The scripts in the ``testdata`` beside a test file; never none, so that no test is lost in silence."""
+    """Return the scripts in the ``testdata`` directory next to a test file. Raise if there are none."""
     found = sorted((Path(test_file).parent / "testdata").glob(pattern))
     if not found:
-        raise ScriptError(f"no {pattern} in the testdata beside {test_file}")
+        raise ScriptError(f"no {pattern} in the testdata directory next to {test_file}")
     return found

@@ -1,4 +1,4 @@
-"""A leader of three in simulated time, whose followers are played."""
+"""A real leader with two fake followers, in virtual time."""
 
 import asyncio
 from unittest.mock import patch
@@ -29,7 +29,7 @@ HERE, NEXT, OTHER = NodeId("n1"), NodeId("n2"), NodeId("n3")
 
 
 class Followers:
-    """Two members that agree to everything, as the transport of a third; told to stand, they are noted."""
+    """A fake transport with two followers that grant every vote and acknowledge every append."""
 
     def __init__(self) -> None:
         self.driver: Driver | None = None
@@ -37,12 +37,12 @@ class Followers:
         self.gone: set[NodeId] = set()
         self.rooms: dict[NodeId, Room] = {}
         self.incarnations: dict[NodeId, int] = {}
-        """Of their data directories, where a test cares."""
+        """Instance IDs of the followers' data directories. The default is 0."""
         self.heard: list[tuple[NodeId, PeerMessage]] = []
-        """Who was sent what."""
+        """Recipient and message of everything that the leader sent."""
 
     def leave(self, node: NodeId) -> None:
-        """The process ends, and with it the connection."""
+        """Simulate the exit of a follower and the loss of its connection."""
         assert self.driver is not None
         self.gone.add(node)
         self.driver.lost(node)
@@ -77,7 +77,7 @@ class Followers:
 
 
 def one_of(membership: Membership, kv: StallingKv | None = None) -> tuple[Driver, Followers]:
-    """The first of three, on this store; not started."""
+    """Return an unstarted driver for the node ``HERE``, and its fake followers."""
     clock, kv, followers = SimulatedClock(), kv or StallingKv(), Followers()
     member = membership.member(HERE)
     assert member is not None

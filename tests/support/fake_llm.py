@@ -1,4 +1,4 @@
-"""A model as a server that nobody pays: it says tokens as server-sent events, as fast as it is told."""
+"""Fake LLM server that streams tokens as server-sent events at a configurable rate."""
 
 import asyncio
 import contextlib
@@ -11,7 +11,7 @@ END = b"data: [DONE]\n\n"
 
 
 def event(number: int) -> bytes:
-    """A token as OpenAI's servers say it."""
+    """Return one token event in OpenAI's format."""
     chunk = {
         "id": "chatcmpl-1",
         "object": "chat.completion.chunk",
@@ -23,25 +23,28 @@ def event(number: int) -> bytes:
 
 
 def answer(tokens: int) -> bytes:
-    """All that it says to ``/TOKENS/...``."""
+    """Return the complete response body for a request to ``/TOKENS/...``."""
     return b"".join(event(number) for number in range(tokens)) + END
 
 
 class Model:
-    """Answers ``POST /TOKENS/...`` with so many tokens, ``pause_s`` apart; ``/TOKENS/broken`` without its end."""
+    """A server that responds to ``POST /TOKENS/...`` with that many tokens, ``pause_s`` apart.
+
+    For ``/TOKENS/broken``, it closes the connection without the final HTTP chunk.
+    """
 
     def __init__(self) -> None:
         self.url = ""
         self.pause_s = 0.02
         self.asked = 0
         self.headers: Mapping[bytes, bytes] = {}
-        """Of the last request."""
+        """Headers of the last request."""
         self.serving: set[asyncio.Task[None]] = set()
         self.cut_off = asyncio.Event()
-        """Somebody did not take an answer to its end."""
+        """Set when a client disconnects before the end of a response."""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection."""
+        """Serve one connection."""
         task = asyncio.current_task()
         assert task is not None
         self.serving.add(task)
@@ -82,7 +85,7 @@ class Model:
 
 @contextlib.asynccontextmanager
 async def model() -> AsyncIterator[Model]:
-    """One that listens on loopback, until the end of the block."""
+    """Run the server on loopback for the duration of the block."""
     made = Model()
     listener = await asyncio.start_server(made.serve, LOOPBACK, 0)
     made.url = f"http://{LOOPBACK}:{listener.sockets[0].getsockname()[1]}"

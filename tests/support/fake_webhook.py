@@ -1,4 +1,4 @@
-"""A server on loopback that webhooks are sent to, and that answers as a test says: well, slowly, too much, or lies."""
+"""Fake webhook receiver on loopback, whose responses a test can make slow, oversized or invalid."""
 
 import asyncio
 import contextlib
@@ -10,10 +10,10 @@ from tests.support.server_process import LOOPBACK
 
 
 class Told(NamedTuple):
-    """One webhook, as it came."""
+    """One received webhook request."""
 
     headers: dict[str, str]
-    """By lower-case name."""
+    """Keyed by lower-case name."""
     body: bytes
 
     def json(self) -> Any:
@@ -21,7 +21,7 @@ class Told(NamedTuple):
 
 
 Answer = Callable[[Told], Awaitable[bytes]]
-"""A whole response of HTTP; empty: the connection ends."""
+"""A function that returns the raw HTTP response, or empty bytes to close the connection."""
 
 
 def response(status: int = 200, body: bytes = b'{"done": true}', more: str = "") -> bytes:
@@ -30,7 +30,7 @@ def response(status: int = 200, body: bytes = b'{"done": true}', more: str = "")
 
 
 class Hooks:
-    """What was told, and what is answered."""
+    """A server that records webhook requests and responds with ``answer``."""
 
     def __init__(self) -> None:
         self.told: list[Told] = []
@@ -57,12 +57,12 @@ class Hooks:
                 await writer.drain()
 
     def end(self) -> None:
-        """End every connection."""
+        """Close all connections."""
         for writer in self._open:
             writer.close()
 
     async def until(self, count: int) -> Told:
-        """The ``count``-th that was told."""
+        """Wait until ``count`` requests have arrived, and return the last of them."""
         async with asyncio.timeout(30), self.news:
             await self.news.wait_for(lambda: len(self.told) >= count)
         return self.told[count - 1]

@@ -1,4 +1,4 @@
-"""Start and stop stand-alone gateways as separate processes, in front of nodes that are elsewhere."""
+"""Standalone gateways that run as child processes."""
 
 import sys
 from collections.abc import Sequence
@@ -8,10 +8,10 @@ from tests.support.server_process import LOOPBACK, Server
 
 
 class GatewayServer(Server):
-    """``durable-streams gateway`` on free ports; ``start`` runs one, as often as wanted."""
+    """A ``durable-streams gateway`` on free ports. It can be started repeatedly."""
 
     def __init__(self, folder: Path, targets: Sequence[str], arguments: Sequence[str] = ()) -> None:
-        """``targets``: ``HOST:PORT`` of nodes' listeners for clients."""
+        """Configure the gateway. ``targets`` are the nodes' gRPC addresses, as ``HOST:PORT``."""
         super().__init__(folder, arguments)
         self.targets = ",".join(targets)
 

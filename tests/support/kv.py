@@ -1,4 +1,4 @@
-"""What tests ask a ``Kv`` that nothing else does."""
+"""Test-only helpers for ``Kv`` stores."""
 
 from durable_streams_cluster.storage.kv import Family, KvView
 

@@ -1,7 +1,7 @@
-"""A small HTTP proxy: each request goes to another node, over a connection of its own, and bytes pass as they come.
+"""A minimal round-robin HTTP load balancer that streams requests and responses.
 
-It asks the node to close the connection after the answer, and so closes the client's: the next request is the first of
-a new connection. What is behind the head of a request, and all of the answer, is not looked at: it streams.
+It sends ``Connection: close`` to the node and closes the client's connection after the response, so every request
+arrives on a new connection. It parses only the request head, and relays the body and the response unchanged.
 """
 
 import asyncio
@@ -21,10 +21,10 @@ _CONNECTION = re.compile(rb"\r\nconnection:[^\r]*", re.IGNORECASE)
 
 
 class Spread:
-    """The proxy's address, and how many requests each node got."""
+    """The proxy, with its URL and the number of requests that each node received."""
 
     def __init__(self, urls: Sequence[str], more: str = "") -> None:
-        """``more``: a header line for each request that has none of its name."""
+        """Configure the proxy. ``more`` is a header line to add to each request that lacks that header."""
         self.url = ""
         self._more = f"{more}\r\n".encode() if more else b""
         self._name = f"\r\n{more.partition(':')[0]}:".lower().encode()
@@ -41,7 +41,7 @@ class Spread:
             head = await reader.readuntil(b"\r\n\r\n")
             await self._pass_on(head, reader, writer)
         except (OSError, asyncio.IncompleteReadError):
-            pass  # As it would be without a proxy: whoever is left sees a connection that ended.
+            pass  # The other side sees a closed connection, as it would without a proxy.
         finally:
             writer.close()
 
@@ -55,7 +55,7 @@ class Spread:
             told = _CONNECTION.sub(b"", head).removesuffix(b"\r\n") + more
             to_node.write(told + b"Connection: close\r\n\r\n")
             ways = [asyncio.ensure_future(_pump(reader, to_node)), asyncio.ensure_future(_pump(from_node, writer))]
-            # The answer is over when the node closes; a client that left wants no answer.
+            # Stop when the node closes the connection, which ends the response, or when the client disconnects.
             await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
             for way in ways:
                 way.cancel()
@@ -73,7 +73,7 @@ async def _pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> Non
 
 @contextlib.contextmanager
 def spread(urls: Sequence[str], more: str = "") -> Iterator[Spread]:
-    """A proxy in front of these nodes, for the length of a block."""
+    """Run a load balancer for these nodes for the duration of the block."""
     proxy = Spread(urls, more)
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)

@@ -1,4 +1,4 @@
-"""Reads a metrics registry the way Prometheus does."""
+"""Helper that reads a metrics registry as Prometheus would."""
 
 from prometheus_client.parser import text_string_to_metric_families
 

@@ -1,4 +1,4 @@
-"""Appends as they are stored: each by itself, or several that came together."""
+"""Builders for stored records, which hold either one append or several merged appends."""
 
 from collections.abc import Iterable
 from itertools import accumulate
@@ -8,20 +8,20 @@ from durable_streams_cluster.streams.view import Record
 
 
 def alone(*bodies: bytes, begins: int = 0) -> list[Record]:
-    """Each by itself, the first from position ``begins`` on."""
+    """Return one record per body, starting at position ``begins``."""
     ends = accumulate(map(len, bodies), initial=begins)
     next(ends)
     return [Record(end, body) for end, body in zip(ends, bodies, strict=True)]
 
 
 def together(*bodies: bytes, begins: int = 0) -> Record:
-    """All in one, the first from position ``begins`` on."""
+    """Return one record that holds all bodies, starting at position ``begins``."""
     *cuts, size = accumulate(map(len, bodies))
     return Record(begins + size, b"".join(bodies) if cuts else bodies[0], tuple(cuts))
 
 
 def somehow(random: Random, bodies: Iterable[bytes], begins: int = 0) -> list[Record]:
-    """Some of them together."""
+    """Return records that hold the bodies in randomly sized groups."""
     found: list[Record] = []
     waiting: list[bytes] = []
     for body in bodies:

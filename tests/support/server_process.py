@@ -1,4 +1,4 @@
-"""Start and stop servers as separate processes, for every test that looks at ours from outside."""
+"""Servers that run as child processes, for black-box tests."""
 
 import contextlib
 import fcntl
@@ -23,7 +23,7 @@ from tests.support import npm
 
 ROOT = Path(__file__).parents[2]
 READY_LIMIT = 120.0
-"""A machine that is shared may be many times slower than usual, and stand still for seconds."""
+"""Generous, because a shared machine can be many times slower than usual and can stall for seconds."""
 STOP_LIMIT = 30.0
 LOOPBACK = "127.0.0.1"
 LISTENERS = ("http", "grpc", "peer", "ops")
@@ -31,11 +31,11 @@ _taken: set[int] = set()
 
 
 class NotReadyError(AssertionError):
-    """The server ended, or said nothing, before its ready line."""
+    """The server exited or timed out before it printed the expected line."""
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports nobody listens on, outside the range that outgoing connections take, so that a restart gets them back."""
+    """Reserve free ports outside the ephemeral range, so that a restarted server can bind them again."""
     low, high = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
     below, above = range(10_000, max(low, 10_000)), range(min(high + 1, 65_000), 65_000)
     candidates = [*(below if len(below) > 1_000 else ()), *(above if len(above) > 1_000 else ())] or range(
@@ -53,15 +53,15 @@ def free_ports(count: int) -> list[int]:
 
 @functools.cache
 def _drawn() -> IO[bytes]:
-    """The file whose locked bytes are the ports that some process has drawn: this user's, and never closed."""
+    """Return this user's port lock file, which is never closed. A lock on byte N reserves port N."""
     return (Path(tempfile.gettempdir()) / f"durable-streams-ports-{os.getuid()}").open("wb")
 
 
 def take_port(port: int) -> bool:
-    """Whether this port was free: it is the caller's now, and this process is given it only once.
+    """Reserve a port and return True, or return False if it is in use or already reserved.
 
-    A server that is yet to be started has not bound its ports when those of the next one are drawn. Nor has one of
-    another process of the tests: each locks the byte of its port in a file, until it ends.
+    Checking with ``bind`` is not enough, because a server may not have started yet when this or another test process
+    picks ports for the next one. Each process therefore locks the port's byte in a shared file until it exits.
     """
     if port in _taken:
         return False
@@ -79,9 +79,9 @@ def take_port(port: int) -> bool:
 
 
 def until(holds: Callable[[], bool], what: str | Callable[[], str]) -> None:
-    """Look until it is so: of another process nothing tells when that is. The bound decides nothing.
+    """Poll until a condition holds. The timeout only guards against hangs.
 
-    ``what`` is wrong if it is never so; a function of it tells how it was at the end.
+    ``what`` is the failure message, or a function that builds it when the timeout expires.
     """
     deadline = time.monotonic() + READY_LIMIT
     while not holds():
@@ -90,12 +90,12 @@ def until(holds: Callable[[], bool], what: str | Callable[[], str]) -> None:
 
 
 def resident_mb(pid: int | str = "self") -> float:
-    """Memory of a process that is in RAM."""
+    """Return the resident set size of a process, in MiB."""
     return _status_mb(pid, "VmRSS")
 
 
 def most_resident_mb(pid: int) -> float:
-    """The most that that was since the process began, also between two looks."""
+    """Return the peak resident set size of a process since its start, in MiB."""
     return _status_mb(pid, "VmHWM")
 
 
@@ -111,19 +111,19 @@ def _status_mb(pid: int | str, field: str) -> float:
 
 
 def clean_environment() -> dict[str, str]:
-    """This process's environment without settings of ours, and with the source roots importable."""
+    """Return the environment without ``DURABLE_STREAMS_*`` variables and with the source roots on PYTHONPATH."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("DURABLE_STREAMS_")}
     roots = [str(ROOT / part) for part in ("cluster", "client", "proto")]
     return env | {"PYTHONPATH": os.pathsep.join([*roots, *filter(None, [os.environ.get("PYTHONPATH")])])}
 
 
 class Process:
-    """One child process that prints a line starting `ready ` when it is ready."""
+    """A child process that prints a line starting with ``ready`` when it is ready."""
 
     def __init__(
         self, command: Sequence[str], env: Mapping[str, str], cwd: Path, log: Path, *, typed_to: bool = False
     ) -> None:
-        """``typed_to``: its standard input is a pipe, for ``type``; else it is empty."""
+        """Start the process. With ``typed_to``, its standard input is a pipe for ``type``; otherwise it is empty."""
         self.command = list(command)
         self.log = log
         self.ready_line = ""
@@ -158,41 +158,41 @@ class Process:
 
     @property
     def errors(self) -> str:
-        """What it wrote to standard error since the log was begun."""
+        """The contents of the standard error log, including earlier runs that used the same file."""
         return self.log.read_text(errors="replace")
 
     def wait_ready(self, limit: float = READY_LIMIT) -> None:
         self.ready_line = self.wait_line(r"ready ", limit)
 
     def wait_line(self, pattern: str, limit: float = READY_LIMIT) -> str:
-        """The next line of standard output that begins with ``pattern``; what comes before it is in ``said``."""
+        """Return the next output line that starts with a match of ``pattern``. All lines read are added to ``said``."""
         deadline = time.monotonic() + limit
         while True:
             try:
                 line = self._lines.get(timeout=max(0.0, deadline - time.monotonic()))
             except queue.Empty:
-                raise NotReadyError(self._report(f"did not say {pattern!r} within {limit:g} s")) from None
+                raise NotReadyError(self._report(f"did not print {pattern!r} within {limit:g} s")) from None
             if line is None:
                 raise NotReadyError(
-                    self._report(f"ended with {self._child.wait(STOP_LIMIT)} before it said {pattern!r}")
+                    self._report(f"exited with code {self._child.wait(STOP_LIMIT)} before printing {pattern!r}")
                 )
             self.said.append(line)
             if re.match(pattern, line):
                 return line
 
     def said_after(self, beginning: str) -> list[str]:
-        """The lines of standard output behind the first that begins so."""
+        """Return the output lines after the first one that starts with ``beginning``."""
         first = next(number for number, line in enumerate(self.said) if line.startswith(beginning))
         return self.said[first + 1 :]
 
     def type(self, text: str) -> None:
-        """Write to its standard input."""
+        """Write to the process's standard input."""
         assert self._child.stdin is not None
         self._child.stdin.write(text.encode())
         self._child.stdin.flush()
 
     def wait(self, limit: float = STOP_LIMIT) -> int:
-        """The exit code, once it has ended by itself."""
+        """Wait for the process to exit and return its exit code."""
         code = self._child.wait(limit)
         self._reader.join(limit)
         while not self._lines.empty():
@@ -203,7 +203,7 @@ class Process:
         return code
 
     def terminate(self, limit: float = STOP_LIMIT) -> int:
-        """Ask it to stop (SIGTERM), as an orchestrator does; answers the exit code."""
+        """Send SIGTERM, wait for the process to exit, and return its exit code."""
         if self.running:
             self._child.send_signal(signal.SIGTERM)
         try:
@@ -213,25 +213,25 @@ class Process:
             raise AssertionError(self._report(f"did not stop within {limit:g} s of SIGTERM")) from None
 
     def kill(self) -> None:
-        """End it at once (SIGKILL) and collect it."""
+        """Send SIGKILL and reap the process."""
         self._child.kill()
         self.wait()
 
     def kill_after(self, seconds: float) -> None:
-        """End it at that moment of its start, for tests of recovery; it may also have ended by itself."""
+        """Kill the process after ``seconds`` unless it exits first. Recovery tests use this to interrupt startup."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._child.wait(seconds)
         self.kill()
 
     def _report(self, what: str) -> str:
-        return f"{' '.join(self.command)}\n{what}; its standard error ends:\n{self.errors[-4_000:]}"
+        return f"{' '.join(self.command)}\n{what}; end of its standard error:\n{self.errors[-4_000:]}"
 
 
 class Server:
-    """One data directory and its addresses; `start` runs a process on them, as often as wanted."""
+    """A server with a fixed data directory and fixed ports. It can be started repeatedly."""
 
     def __init__(self, folder: Path, arguments: Sequence[str] = (), **settings: str) -> None:
-        """``settings`` go by the environment, as ``long_poll_timeout="500ms"``."""
+        """Configure the server. ``settings``, such as ``long_poll_timeout="500ms"``, become environment variables."""
         self.folder = folder
         self.settings = settings
         self.arguments = list(arguments)
@@ -263,7 +263,7 @@ class Server:
         return clean_environment() | {f"DURABLE_STREAMS_{name.upper()}": text for name, text in self.settings.items()}
 
     def launch(self, *, typed_to: bool = False) -> Process:
-        """Begin to start, without waiting until it is ready."""
+        """Start the process without waiting for it to be ready."""
         assert self.process is None or not self.process.running, "already running"
         log = self.folder / "stderr.log"
         self.process = Process(self.command(), self.environment(), self.folder, log, typed_to=typed_to)
@@ -288,7 +288,7 @@ class Server:
 
 
 class ReferenceServer(Server):
-    """The npm reference server, in memory or on disk: what ours is compared to, and harnesses are tried on."""
+    """The npm reference server, in memory or on disk. It is the baseline for comparisons and for testing harnesses."""
 
     def __init__(self, folder: Path, *, durable: bool) -> None:
         super().__init__(folder)
@@ -307,13 +307,13 @@ class ReferenceServer(Server):
 
 @contextlib.contextmanager
 def running(server: Server) -> Iterator[Server]:
-    """Run a server for the length of a block. However the block ends, no process stays behind."""
+    """Run a server for the duration of the block, and leave no process running."""
     server.start()
     try:
         yield server
         if server.process is not None and server.process.running:
             code = server.stop()
-            assert code == 0, f"the server ended with {code}:\n{server.process.errors[-4_000:]}"
+            assert code == 0, f"the server exited with code {code}:\n{server.process.errors[-4_000:]}"
     finally:
         if server.process is not None and server.process.running:
             server.kill()
@@ -321,7 +321,7 @@ def running(server: Server) -> Iterator[Server]:
 
 @contextlib.contextmanager
 def running_server(*arguments: str, folder: Path | None = None, **settings: str) -> Iterator[Server]:
-    """Our server with these arguments, on free loopback ports, in this folder or in one of its own."""
+    """Run a server on free loopback ports, in ``folder`` or in a temporary directory."""
     with contextlib.ExitStack() as stack:
         place = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="durable-streams-")))
         yield stack.enter_context(running(Server(place, arguments, **settings)))

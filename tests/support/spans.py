@@ -1,4 +1,4 @@
-"""Spans that a test has asked for, as they end."""
+"""In-memory collection of trace spans."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -12,7 +12,7 @@ from durable_streams_cluster.telemetry.otel import Traces
 
 
 class Kept:
-    """What was made by ``traces``."""
+    """A recorder of the finished spans that were created through ``traces``."""
 
     def __init__(self, sampler: Sampler | None = None) -> None:
         self._exporter = InMemorySpanExporter()
@@ -26,7 +26,7 @@ class Kept:
 
     @property
     def names(self) -> list[str]:
-        """In the order in which they ended."""
+        """The span names, in order of completion."""
         return [span.name for span in self.all]
 
     def one(self, name: str) -> ReadableSpan:
@@ -34,9 +34,9 @@ class Kept:
         return found
 
     def below(self, span: ReadableSpan) -> list[str]:
-        """Names of its children, in the order in which they began."""
+        """Return the names of a span's children, ordered by start time."""
         children = [each for each in self.all if each.parent is not None and each.parent.span_id == id_of(span)]
-        return [each.name for each in sorted(children, key=lambda each: each.start_time or 0)]
+        return [each.name for each in sorted(children, key=lambda child: child.start_time or 0)]
 
 
 def id_of(span: ReadableSpan) -> int:

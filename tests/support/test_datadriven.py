@@ -1,4 +1,4 @@
-"""The script runner itself: what it reads, what it refuses, what it writes."""
+"""Tests of the script runner: parsing, errors and rewriting."""
 
 from pathlib import Path
 
@@ -68,17 +68,17 @@ def test_words_may_be_quoted_or_look_like_addresses() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "complaint"),
+    ("line", "message"),
     [
-        ("a=1 b", "begins with the name"),
-        ("do a=1 a=2", "a is given twice"),
-        ('do a="open', "cannot read"),
-        ("do a=(1", "cannot read"),
-        (r'do a="\q"', "not a string as in JSON"),
+        ("a=1 b", "must start with a command name"),
+        ("do a=1 a=2", "duplicate argument: a"),
+        ('do a="open', "cannot parse"),
+        ("do a=(1", "cannot parse"),
+        (r'do a="\q"', "not a valid JSON string"),
     ],
 )
-def test_malformed_lines(line: str, complaint: str) -> None:
-    with pytest.raises(ScriptError, match=complaint) as caught:
+def test_malformed_lines(line: str, message: str) -> None:
+    with pytest.raises(ScriptError, match=message) as caught:
         Command(line, "a.txt:7")
     assert str(caught.value).startswith("a.txt:7: " + line)
 
@@ -104,11 +104,11 @@ def test_a_difference_names_the_line_and_shows_both_sides(script: Path) -> None:
     assert str(caught.value).splitlines() == [
         "a.txt:3: echo one",
         "--- expected",
-        "+++ printed",
+        "+++ actual",
         "@@ -1 +1,2 @@",
         " one",
         "+and more",
-        "(pytest --rewrite accepts what was printed)",
+        "(run pytest --rewrite to accept the actual output)",
     ]
     assert script.read_text() == SCRIPT
 
@@ -130,7 +130,7 @@ def test_what_rewrite_accepts_passes_afterwards(script: Path, output: str) -> No
 
 def test_an_argument_nobody_asked_for_fails(script: Path) -> None:
     script.write_text("do tpyo=1\n----\n")
-    with pytest.raises(ScriptError, match="nobody asked for: tpyo="):
+    with pytest.raises(ScriptError, match="unused arguments: tpyo="):
         run_script(script, constant(""))
 
 
@@ -145,17 +145,17 @@ def test_an_error_in_a_handler_says_where(script: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "complaint"),
+    ("text", "message"),
     [
-        ("", "no command in it"),
-        ("# only a comment\n", "no command in it"),
+        ("", "has no commands"),
+        ("# only a comment\n", "has no commands"),
         ("do\noutput\n", "no ---- follows"),
-        ("do\n----\n----\nx\n\n----\n", "not closed by two"),
+        ("do\n----\n----\nx\n\n----\n", "is not closed"),
     ],
 )
-def test_malformed_scripts(script: Path, text: str, complaint: str) -> None:
+def test_malformed_scripts(script: Path, text: str, message: str) -> None:
     script.write_text(text)
-    with pytest.raises(ScriptError, match=complaint):
+    with pytest.raises(ScriptError, match=message):
         run_script(script, constant(""))
 
 

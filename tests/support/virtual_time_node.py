@@ -1,4 +1,4 @@
-"""A node without threads, sockets and waiting: its time jumps to the next timer whenever nothing is left to do."""
+"""A single node without threads or sockets, whose virtual time jumps to the next timer whenever it is idle."""
 
 import asyncio
 import selectors
@@ -32,7 +32,7 @@ Done = Callable[[BaseException | None], None]
 
 
 class _Jumping(selectors.SelectSelector):
-    """Waits for nothing: a time-out passes at once, and is added to the time."""
+    """A selector that advances virtual time by the timeout instead of blocking."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,13 +41,13 @@ class _Jumping(selectors.SelectSelector):
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         found = super().select(0)
         if not found:
-            assert timeout is not None, "everything waits and no timer runs: a deadlock"
+            assert timeout is not None, "deadlock: all tasks are blocked and no timer is pending"
             self.now_s += max(0.0, timeout)
         return found
 
 
 class JumpingLoop(asyncio.SelectorEventLoop):
-    """An event loop whose time is simulated."""
+    """An event loop with virtual time."""
 
     def __init__(self) -> None:
         self.jumping = _Jumping()
@@ -58,13 +58,13 @@ class JumpingLoop(asyncio.SelectorEventLoop):
 
 
 def simulate(main: Callable[[], Coroutine[Any, Any, T]]) -> T:
-    """Run a coroutine function on a loop with simulated time."""
+    """Run a coroutine function in virtual time."""
     with asyncio.Runner(loop_factory=JumpingLoop) as runner:
         return runner.run(main())
 
 
 class SimulatedClock:
-    """The loop's time; the wall clock can be moved by itself."""
+    """A clock that follows the loop's time. ``wall_offset_ms`` shifts only the wall clock."""
 
     def __init__(self, begun_ms: int = 5_000) -> None:
         self._loop = asyncio.get_running_loop()
@@ -82,7 +82,7 @@ class SimulatedClock:
 
 
 class SimulatedDisk:
-    """``driver.disk_io.Disk`` on the loop itself; ``hold`` keeps syncs back, ``failure`` makes them fail."""
+    """Replacement for ``driver.disk_io.Disk`` without a thread. ``hold`` delays fsyncs; ``failure`` fails them."""
 
     def __init__(self, kv: "StallingKv", loop: asyncio.AbstractEventLoop) -> None:
         self._kv, self._loop = kv, loop
@@ -106,7 +106,7 @@ class SimulatedDisk:
         self._loop.call_soon(lambda: done(self._kv.space, self.failure))
 
     def release(self) -> None:
-        """Let the syncs that were held end, and hold no more."""
+        """Complete the held fsyncs and stop holding new ones."""
         self.hold, held, self._held = False, self._held, []
         for each in held:
             each()
@@ -120,7 +120,7 @@ class SimulatedDisk:
 
 
 class StallingKv(MemoryKv):
-    """Refuses as many writes as ``stalls`` says; ``broken`` is for good."""
+    """A store that stalls the next ``stalls`` writes, and fails every write while ``broken`` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -128,7 +128,7 @@ class StallingKv(MemoryKv):
         self.broken = False
         self.flushable = False
         self.space: Space | None = None
-        """The room that a look at the disk finds."""
+        """The disk space report that a health check returns."""
 
     def flush_due(self) -> bool:
         return self.flushable
@@ -201,7 +201,7 @@ def background_tasks(world: World) -> Jobs:
 
 
 async def settle() -> None:
-    """Let everything happen that needs no time to pass."""
+    """Run all callbacks that are ready, without advancing virtual time."""
     for _ in range(50):
         await asyncio.sleep(0)
 

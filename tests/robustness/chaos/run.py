@@ -19,9 +19,9 @@ from tests.support.history.checker import check
 from tests.support.history.records import Op, dump
 
 PHRASES = {
-    "stands twice": "duplicated",
-    "yet stands before it": "reordered",
-    "though it had come to": "reordered",
+    "is stored twice": "duplicated",
+    "but is stored before it": "reordered",
+    "but the previous delivery ended at": "reordered",
 }
 """What of the checker's sentences tells which promise was broken; anything else is a loss, or worse."""
 COLUMNS = (

@@ -1,6 +1,5 @@
-"""Histories: what clients did and were told, as records (``records``), and whether it can be true (``checker``).
+"""Histories of client operations (``records``) and their consistency checker (``checker``).
 
-The simulation (``tests.simulation``) and runs of real processes write the same records. ``story`` makes up histories of
-servers that do everything right, and of some that do one thing wrong: the checker is tested with those.
-``settle`` resolves unknown outcomes after a crash.
+The simulation and the tests of real processes write the same records. ``generator`` produces histories from a model
+server, for testing the checker. ``settle`` resolves unknown outcomes after a crash.
 """

@@ -1,8 +1,9 @@
-"""Judges a history: what was acknowledged is there, once, in order, for everybody; what was refused is not. Pure.
+"""Consistency checker for histories.
 
-Offsets decide the order, so all of it takes about linear time. Each rule claims only what must be so whenever unknown
-operations took effect: nothing it says can be a false alarm. Two of them take the clocks of the nodes for granted, and
-how far is told by ``Bounds``.
+Every acknowledged write must be visible to all readers, exactly once and in order, and no rejected write may be
+visible. Offsets determine the order, so the check takes roughly linear time. Each rule holds no matter when operations
+with an unknown outcome took effect, so there are no false positives. The two rules about TTL expiry depend on the
+nodes' clocks, within the tolerances in ``Bounds``.
 """
 
 from bisect import bisect_left
@@ -17,16 +18,16 @@ from tests.support.history.records import START, Op, offset
 
 
 class Bounds(NamedTuple):
-    """What the clocks of the nodes are allowed to do to sliding windows."""
+    """Tolerances for the expiry of streams with a sliding TTL."""
 
     early: float = 0.02
-    """By which part of itself a window may end too early: clocks that run too fast."""
+    """Fraction of its TTL by which a stream may expire early, because of fast clocks."""
     late_s: float | None = None
-    """By how much more than a tenth one may end too late; None: not judged."""
+    """Seconds by which a stream may expire late, in addition to 10% of its TTL. None disables the check."""
 
 
 def check(ops: Sequence[Op], bounds: Bounds | None = None) -> list[str]:
-    """Every way in which the answers contradict each other; nothing when they do not."""
+    """Return a description of every violation in the history."""
     ops = sorted(ops, key=lambda op: op.sent)
     content = Content(ops)
     wrong = list(content.wrong)
@@ -47,7 +48,7 @@ def check(ops: Sequence[Op], bounds: Bounds | None = None) -> list[str]:
 
 
 class Path:
-    """The operations on one path, by when they were sent."""
+    """The operations on one path, ordered by send time."""
 
     def __init__(self, ops: Sequence[Op], bounds: Bounds) -> None:
         self.ops = ops
@@ -62,14 +63,14 @@ class Path:
         self._touches = _Newest(self._windows, _sent)
 
     def may_be_gone(self, since: Op, until: Op) -> bool:
-        """Whether the stream that was there at ``since`` may have ended before ``until`` was answered."""
+        """Return whether the stream seen by ``since`` may have been deleted or expired before ``until`` completed."""
         if any(_may_lie_between(since, op, until) for op in self.deletes):
             return True
         if self.shortest is None:
             return False
         if not self._windows or since.sent < self._windows[0].sent:
-            return True  # It is not known how it was used at first.
-        # Longer than a window between two uses that follow each other, or since the last.
+            return True  # The stream's earlier TTL renewals are unknown.
+        # Look for a gap longer than the TTL between consecutive renewals, or since the last one.
         window = self.shortest * (1 - self.bounds.early)
         touch = self._touches.before(until.sent)
         if touch is None or _end(until) - touch.sent >= window:
@@ -80,7 +81,7 @@ class Path:
         )
 
     def may_be_made(self, since: Op | None, until: Op) -> bool:
-        """Whether a stream may have been made after ``since`` and before ``until`` was answered."""
+        """Return whether a stream may have been created after ``since`` and before ``until`` completed."""
         return any(op.sent < _end(until) and (since is None or _ends(op) > since.sent) for op in self.creates)
 
 
@@ -93,7 +94,7 @@ def _end(op: Op) -> float:
 
 
 def _ends(op: Op) -> float:
-    """When it took effect at the latest: of what was sent again, the first may arrive after the last."""
+    """Return the latest time at which ``op`` can take effect. A first attempt may arrive after its retry."""
     settled = op.outcome != "unknown" and (op.attempts == 1 or op.producer is not None)
     return op.answered if settled and op.answered is not None else float("inf")
 
@@ -103,7 +104,7 @@ def _may_lie_between(since: Op, op: Op, until: Op) -> bool:
 
 
 class _Newest:
-    """Of operations that had been answered before some time, the one that is greatest in something."""
+    """An index that finds the operation with the greatest key among those completed before a given time."""
 
     def __init__(self, ops: Sequence[Op], key: Callable[[Op], float | tuple[int, int]]) -> None:
         answered = sorted((op for op in ops if op.answered is not None), key=_end)
@@ -127,7 +128,7 @@ def _reached(op: Op) -> tuple[int, int]:
 
 
 def _order(content: Content, ops: Sequence[Op]) -> Iterator[str]:
-    """No append stands before one that had been acknowledged before it was sent; and each where it was told."""
+    """Check that appends are stored in real-time order, at their acknowledged offsets, and not after a close."""
     by_path: dict[str, list[tuple[int, int, Op]]] = {}
     closes: dict[Key, tuple[int, Op]] = {}
     for op in ops:
@@ -137,33 +138,33 @@ def _order(content: Content, ops: Sequence[Op]) -> Iterator[str]:
     for op, key, end in content.placed:
         ended = closes.get(key)
         if ended is not None and end > ended[0]:
-            yield f"{name(op)} stands at {end}, behind the end at {ended[0]} that {name(ended[1])} made"
+            yield f"{name(op)} ends at {end}, after {name(ended[1])} closed the stream at {ended[0]}"
         by_path.setdefault(key[0], []).append((key[1], end, op))
         if op.outcome != "acked" or not op.next:
             continue
         generation, told = offset(op.next)
-        # Another attempt came to the stream before, which was made anew since: what was told is of the next one.
+        # An earlier attempt reached the previous stream at this path. The acknowledged offset is in the recreated one.
         elsewhere = op.attempts > 1 and content.key_of(op.path, generation) != key
         if told != end and not elsewhere:
-            yield f"{name(op)} was acknowledged at {op.next} and stands at {end}"
+            yield f"{name(op)} was acknowledged at {op.next} but ends at {end}"
     for those in by_path.values():
         latest: Op | None = None
-        for _, _, op in sorted(those, key=lambda each: each[:2]):
+        for _, _, op in sorted(those, key=lambda item: item[:2]):
             if latest is not None and op.outcome == "acked" and _end(op) < latest.sent:
-                yield f"{name(latest)} was sent after {name(op)} was acknowledged, yet stands before it"
+                yield f"{name(latest)} was sent after {name(op)} was acknowledged, but is stored before it"
             if latest is None or op.sent > latest.sent:
                 latest = op
 
 
 def _future(content: Content, ops: Sequence[Op]) -> Iterator[str]:
-    """Nobody reads what was sent only after the read was answered."""
+    """Check that no read returns data that was sent after the read completed."""
     shown: dict[Key, list[tuple[int, float, Op]]] = {}
     for op in ops:
         if op.kind in ("read", "live") and op.outcome == "acked" and op.body and op.answered is not None:
             generation, end = offset(op.next)
             shown.setdefault(content.key_of(op.path, generation), []).append((end, op.answered, op))
     for those in shown.values():
-        those.sort(key=lambda each: each[0])
+        those.sort(key=lambda item: item[0])
     first: dict[Key, tuple[float, Op]] = {}
     for op, key, end in sorted(content.placed, key=lambda placed: -placed.end):
         reads = shown.get(key, [])
@@ -172,31 +173,31 @@ def _future(content: Content, ops: Sequence[Op]) -> Iterator[str]:
             if key not in first or answered < first[key][0]:
                 first[key] = answered, read
         if key in first and first[key][0] < op.sent:
-            yield f"{name(first[key][1])} was answered before {name(op)} was sent, and has it"
+            yield f"{name(first[key][1])} returned the data of {name(op)} before it was sent"
 
 
 def _existence(path: Path) -> Iterator[str]:
-    """Nobody is told that a stream is gone, or there, unless it can be."""
+    """Check that every response is consistent with the stream's creations, deletions and expiry."""
     alive = _Newest([op for op in path.acked if op.kind != "delete"], _sent)
     refused = [op for op in path.ops if op.outcome == "refused" and op.why == "gone" and op.kind != "live"]
     gone = _Newest([op for op in path.ops if op.kind == "delete" and op.outcome == "acked"] + refused, _sent)
     for op in refused:
         since = alive.before(op.sent)
         if since is not None and not path.may_be_gone(since, op):
-            yield f"{name(op)} found nothing, though {name(since)} found it and nobody deleted it"
+            yield f"{name(op)} found no stream, but {name(since)} found it and it was not deleted"
     for op in path.acked:
         if op.kind == "create" and not op.existed and op.attempts == 1:
             since = alive.before(op.sent)
             if since is not None and not path.may_be_gone(since, op):
-                yield f"{name(op)} made it anew, though {name(since)} found it and nobody deleted it"
+                yield f"{name(op)} created the stream, but {name(since)} found it and it was not deleted"
             continue
         before = gone.before(op.sent)
         if op.kind != "create" and not path.may_be_made(before, op):
-            yield f"{name(op)} found it, though after {name(before) if before else 'the beginning'} nobody made it"
+            yield f"{name(op)} found a stream that was not created since {name(before) if before else 'the start'}"
 
 
 def _freshness(path: Path) -> Iterator[str]:
-    """A read that was told it has all has all that anybody was told of before it was sent."""
+    """Check that an up-to-date read includes everything that any client observed before the read was sent."""
     told = [op for op in path.ops if op.outcome == "acked" and op.next and op.kind != "create"]
     told += [op for op in path.acked if op.kind == "create" and op.next and (op.body or op.source)]
     reached = _Newest(told, _reached)
@@ -205,11 +206,11 @@ def _freshness(path: Path) -> Iterator[str]:
             continue
         before = reached.before(op.sent)
         if before is not None and offset(op.next) < offset(before.next) and not path.may_be_gone(before, op):
-            yield f"{name(op)} was told that there is no more, though {name(before)} had been answered"
+            yield f"{name(op)} is stale: it is marked up to date but misses the earlier {name(before)}"
 
 
 def _comes_back(path: Path) -> Iterator[str]:
-    """What was deleted stays so: what comes later has a later generation."""
+    """Check that a deleted stream never reappears. A recreated stream must have a new generation."""
     spans: dict[int, tuple[Op, Op]] = {}
     for op in path.acked:
         generation = offset(op.next)[0] if op.next and op.kind != "delete" else 0
@@ -219,11 +220,11 @@ def _comes_back(path: Path) -> Iterator[str]:
     for first, last in spans.values():
         for delete in path.deletes:
             if delete.outcome == "acked" and _end(first) < delete.sent and _end(delete) < last.sent:
-                yield f"{name(last)} met what {name(first)} did, which was deleted by {name(delete)}"
+                yield f"{name(last)} saw the same stream as {name(first)}, which was deleted by {name(delete)}"
 
 
 def _closed(path: Path) -> Iterator[str]:
-    """A closed stream stays closed, and ends where it did."""
+    """Check that a closed stream stays closed and keeps its tail offset."""
     for close in path.closes:
         if close.outcome != "acked":
             continue
@@ -231,25 +232,25 @@ def _closed(path: Path) -> Iterator[str]:
             if op.sent < _end(close) or path.may_be_gone(close, op):
                 continue
             if op.kind == "read" and op.up_to_date and not op.closed:
-                yield f"{name(op)} was not told that it is closed, though {name(close)} had been acknowledged"
+                yield f"{name(op)} reported an open stream after {name(close)} was acknowledged"
             if op.kind == "read" and op.up_to_date and op.next != close.next:
-                yield f"{name(op)} has the end elsewhere than {name(close)}"
+                yield f"{name(op)} reported a different tail offset than {name(close)}"
             if op.kind == "append" and (op.body or op.next != close.next) and not op.duplicate and op.attempts == 1:
                 yield f"{name(op)} was acknowledged after {name(close)}"
     for op in path.acked:
         if op.kind == "read" and op.closed and not any(close.sent < _end(op) for close in path.closes):
-            yield f"{name(op)} was told that it is closed, which nobody asked for"
+            yield f"{name(op)} reported a closed stream, but no close was requested"
 
 
 def _reasons(path: Path) -> Iterator[str]:
-    """Nobody is refused as "closed" before somebody asked for that."""
+    """Check that no operation is rejected as "closed" before a close was requested."""
     for op in path.ops:
         if op.outcome == "refused" and op.why == "closed" and not any(c.sent < _end(op) for c in path.closes):
-            yield f"{name(op)} was refused as closed, which nobody asked for"
+            yield f"{name(op)} was rejected as closed, but no close was requested"
 
 
 def _late(path: Path) -> Iterator[str]:
-    """A window that nobody renewed ends, some time."""
+    """Check that a stream expires if its TTL is not renewed."""
     late_s = path.bounds.late_s
     windows = [op.ttl_s for op in path.creates]
     if late_s is None or not windows or None in windows:
@@ -261,22 +262,22 @@ def _late(path: Path) -> Iterator[str]:
             continue
         alive = op.outcome == "acked" and op.kind != "live" and not (op.kind == "create" and not op.existed)
         if alive and touch is not None and op.sent - touch > bound:
-            yield f"{name(op)} found it, though nobody had used it for {op.sent - touch:.1f} s"
+            yield f"{name(op)} found a stream that should have expired: idle for {op.sent - touch:.1f} s"
         touch = max(touch or 0.0, _ends(op))
 
 
 def _sources(ops: Sequence[Op], paths: Mapping[str, Sequence[Op]], bounds: Bounds) -> Iterator[str]:
-    """No fork is refused for want of a source that is there."""
+    """Check that no fork is rejected for a missing source while the source exists."""
     for op in ops:
         if op.outcome == "refused" and op.why == "source" and op.source in paths:
             path = Path(paths[op.source], bounds)
             since = _Newest([each for each in path.acked if each.kind != "delete"], _sent).before(op.sent)
             if since is not None and not path.may_be_gone(since, op):
-                yield f"{name(op)} found no source, though {name(since)} found it and nobody deleted it"
+                yield f"{name(op)} found no source, but {name(since)} found it and it was not deleted"
 
 
 def _soft_deletes(ops: Sequence[Op], paths: Mapping[str, Sequence[Op]]) -> Iterator[str]:
-    """A deleted stream answers 410 while it has forks, and 404 if it never had one."""
+    """Check that a deleted stream returns 410 while it has forks, and 404 if it never had one."""
     forks: dict[str, list[Op]] = {}
     for op in ops:
         if op.source and op.outcome != "refused":

@@ -1,8 +1,8 @@
-"""What the streams held, put together from every answer that showed or placed some of it; pure.
+"""Reconstruction of stream contents from all acknowledged writes and reads in a history.
 
-A stream at one path is several, one after the other, when it is deleted and created again: their offsets have other
-generations. ``Key`` names one of them. A fork's path is used once, so it needs no generation, and what lies before its
-fork point is its source's.
+A path holds several successive streams if it is deleted and recreated, and their offsets have different generations.
+``Key`` identifies one of them. A fork's path is never reused, so it needs no generation. The data before its fork point
+belongs to its source.
 """
 
 from collections.abc import Iterator, Sequence
@@ -12,11 +12,11 @@ from tests.support.history.records import Op, offset
 
 Key = tuple[str, int]
 OWN = -1
-"""In place of a fork's generation."""
+"""Placeholder for the generation in a fork's key."""
 
 
 class Piece(NamedTuple):
-    """Some bytes at some place, and who says so."""
+    """Bytes at a known position, and the operation that observed them."""
 
     start: int
     data: bytes
@@ -24,7 +24,7 @@ class Piece(NamedTuple):
 
 
 class Placed(NamedTuple):
-    """An append as it stands in a stream."""
+    """An append and the position at which it ends in a stream."""
 
     op: Op
     key: Key
@@ -32,7 +32,7 @@ class Placed(NamedTuple):
 
 
 class Content:
-    """All that is known of all streams; ``wrong`` has what cannot be."""
+    """The known contents of all streams, and the violations found while reconstructing them."""
 
     def __init__(self, ops: Sequence[Op]) -> None:
         self.wrong: list[str] = []
@@ -55,7 +55,7 @@ class Content:
                 self._walk(key, start, data, seen)
 
     def key_of(self, path: str, generation: int) -> Key:
-        """Which stream a position of this generation belongs to, where it is the path's own."""
+        """Return the key of the stream that owns this generation's positions, excluding inherited data."""
         return (path, OWN if path in self._forks else generation)
 
     def _pieces(self, op: Op) -> Iterator[tuple[Key, Piece]]:
@@ -71,12 +71,12 @@ class Content:
             if not data:
                 return
             if fork is None:
-                self.wrong.append(f"{name(op)} has bytes before the beginning of {path}")
+                self.wrong.append(f"{name(op)} has bytes before the start of {path}")
                 return
             path, generation = fork.source, offset(fork.at)[0]
 
     def _joined(self, key: Key, pieces: list[Piece]) -> Iterator[tuple[int, bytes]]:
-        """Runs without a hole; pieces that lie over each other must agree."""
+        """Yield the contiguous runs of bytes, and check that overlapping pieces agree."""
         pieces.sort(key=lambda piece: (piece.start, -len(piece.data)))
         start, run, says = pieces[0].start, bytearray(), pieces[0].op
         for piece in pieces:
@@ -86,32 +86,32 @@ class Content:
             at = piece.start - start
             if run[at : at + len(piece.data)] != piece.data[: len(run) - at]:
                 self.wrong.append(
-                    f"{key[0]}: the bytes from {piece.start} on are others for {name(piece.op)} than for {name(says)}"
+                    f"{key[0]}: {name(piece.op)} and {name(says)} disagree on the bytes from {piece.start}"
                 )
             elif at + len(piece.data) > len(run):
                 run[at:], says = piece.data, piece.op
         yield start, bytes(run)
 
     def _walk(self, key: Key, start: int, data: bytes, seen: dict[int, Placed]) -> None:
-        """Append by append: each is somebody's, whole, and there once."""
+        """Split a run into appends, and check that each was sent by a client, is complete, and occurs once."""
         at = 0
         while at < len(data):
             op = self._by_line.get(_first_line(data, at))
             if op is None or not data.startswith(op.body.encode(), at):
                 what = _first_line(data, at)[:60]
-                self.wrong.append(f"{key[0]}: at {start + at} stands {what!r}, which nobody appended so")
+                self.wrong.append(f"{key[0]}: {what!r} at position {start + at} matches no append")
                 return
             at += len(op.body.encode())
             placed = Placed(op, key, start + at)
             before = seen.get(id(op))
             if before is not None and before.key != key and op.path == key[0] == before.key[0] and op.attempts > 1:
-                continue  # One of its attempts came to a stream that was made anew, which knows nothing of the others.
+                continue  # A retry reached a recreated stream, which has no producer state to deduplicate it.
             if before is not None:
-                self.wrong.append(f"{name(op)} stands twice: {before.key} {before.end} and {key} {placed.end}")
+                self.wrong.append(f"{name(op)} is stored twice: {before.key} {before.end} and {key} {placed.end}")
             elif op.path != key[0]:
-                self.wrong.append(f"{name(op)} stands in {key[0]}")
+                self.wrong.append(f"{name(op)} is stored in the wrong stream, {key[0]}")
             elif op.outcome == "refused":
-                self.wrong.append(f"{name(op)} is there, though it was refused ({op.why})")
+                self.wrong.append(f"{name(op)} is stored but was rejected ({op.why})")
             else:
                 seen[id(op)] = placed
                 self.placed.append(placed)
@@ -123,7 +123,7 @@ def _first_line(data: bytes, at: int) -> bytes:
 
 
 def name(op: Op) -> str:
-    """An operation, for people."""
+    """Describe an operation for a violation message."""
     what = f" {op.body.partition('|')[0]}" if op.writes else f" to {op.next}" if op.next else ""
     closes = ", closing," if op.closes else ""
     return f"{op.kind}{what}{closes} of {op.path} by {op.client or '?'} at {op.node or '?'} ({op.sent:.3f} s)"

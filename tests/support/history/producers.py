@@ -1,4 +1,4 @@
-"""Of a history, what producers were told. Pure."""
+"""Checks of the responses to idempotent producers."""
 
 from collections.abc import Callable, Iterator, Sequence
 
@@ -9,7 +9,7 @@ Between = Callable[[Op, Op], bool]
 
 
 def check_producers(ops: Sequence[Op], may_be_gone: Between) -> Iterator[str]:
-    """Of the operations of one path: each batch is taken when its turn has come, and not before."""
+    """Check that the batches on one path are accepted in sequence, and rejected only for a valid reason."""
     batches: dict[tuple[str, int], dict[int, list[Op]]] = {}
     for op in ops:
         if op.producer is not None:
@@ -30,18 +30,18 @@ def _one(op: Op, previous: Sequence[Op], newer: Sequence[Op], may_be_gone: Betwe
     assert op.producer is not None
     if op.outcome == "acked":
         if op.duplicate and op.attempts == 1:
-            yield f"{name(op)} was sent once, and taken for a duplicate"
+            yield f"{name(op)} was sent once but reported as a duplicate"
         if op.producer[2] > 0 and not any(each.outcome != "refused" and each.sent < _end(op) for each in previous):
-            yield f"{name(op)} was taken, though the batch before it was not"
+            yield f"{name(op)} was accepted, but the previous batch was not"
         fenced = [each for each in newer if each.outcome == "acked" and _end(each) < op.sent]
         if fenced and not op.duplicate and not may_be_gone(fenced[0], op):
-            yield f"{name(op)} was taken, though {name(fenced[0])} had a newer epoch"
+            yield f"{name(op)} was accepted, but {name(fenced[0])} had a newer epoch"
     if op.outcome == "refused" and op.why == "gap":
         for each in previous:
             if each.outcome == "acked" and _end(each) < op.sent and not may_be_gone(each, op):
-                yield f"{name(op)} was refused as a gap, though {name(each)} had been acknowledged"
+                yield f"{name(op)} was rejected as a sequence gap, but {name(each)} had been acknowledged"
     if op.outcome == "refused" and op.why == "fenced" and not any(each.sent < _end(op) for each in newer):
-        yield f"{name(op)} was refused as fenced, by nobody"
+        yield f"{name(op)} was rejected as fenced, but no newer epoch was in use"
 
 
 def _end(op: Op) -> float:

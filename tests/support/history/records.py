@@ -1,15 +1,17 @@
-"""What clients did to streams and were told, as plain records: one JSON object a line, whoever wrote them.
+"""Records of client operations and their responses, serialized as JSON lines.
 
-A simulated world and a run of real processes write the same; ``checker.check`` judges both. What the writer owes:
+The simulation and the tests of real processes write the same format, which ``checker.check`` verifies. The code that
+records a history must follow these rules:
 
-* Time is in seconds of one clock for all clients, and strictly rises from event to event (``Recorder.now``).
-* Bodies are text (``text/plain``), so that offsets count their bytes, and each ends with a newline. The first line of
-  a body is in no other body (``line``).
-* An operation that is sent again, because its outcome was not known, stays one: ``attempts`` counts, ``sent`` is of the
-  first. Only producers' appends, and what changes nothing when done twice, may be sent again. Its refusal says nothing
-  about the times before: then it stays unknown.
-* ``unknown`` is for what may have happened; ``refused`` for what certainly has not, with the reason in ``why``.
-* A path that is or was a fork is never used again; a fork is asked for with the offset where it begins.
+* Times are in seconds, come from one clock for all clients, and increase strictly (``Recorder.now``).
+* Bodies are ``text/plain``, so that offsets count their bytes. Each body ends with a newline, and its first line occurs
+  in no other body (``line``).
+* A retried operation keeps one record: ``attempts`` counts the attempts and ``sent`` is the time of the first. Only
+  producer appends and other idempotent operations may be retried. If a retry is rejected, an earlier attempt may still
+  have been applied, so the outcome stays ``unknown``.
+* ``unknown`` means that the operation may have been applied. ``refused`` means that it certainly was not, and ``why``
+  holds the reason.
+* A fork's path is never reused, and a fork request always states its fork offset.
 """
 
 import zlib
@@ -22,8 +24,15 @@ START = f"{0:016d}_{0:016d}"
 Kind = Literal["create", "append", "delete", "read", "live"]
 Outcome = Literal["acked", "refused", "unknown"]
 Why = Literal["", "closed", "gone", "exists", "source", "gap", "fenced", "not now", "offset", "other"]
-"""gone: no stream there (404, 410). exists: another one is there. source: of a fork, it is not there. gap, fenced: a
-producer's. not now: 429, 503, 507. offset: read from where nothing (more) begins."""
+"""The reason for a rejection.
+
+* ``gone``: the stream does not exist (404, 410).
+* ``exists``: a different stream exists at the path.
+* ``source``: the fork's source does not exist.
+* ``gap``, ``fenced``: a producer's sequence gap or stale epoch.
+* ``not now``: a temporary failure (429, 503, 507).
+* ``offset``: the read offset is invalid or no longer retained.
+"""
 
 
 class Op(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -32,9 +41,9 @@ class Op(msgspec.Struct, kw_only=True, omit_defaults=True):
     kind: Kind
     path: str
     client: str = ""
-    """Who asked. Of ``live``: names the reader, through all its connections."""
+    """The client's name. A live reader keeps its name across connections."""
     node: str = ""
-    """Which was asked first; for people."""
+    """The node that received the first attempt. Used only in messages."""
     sent: float
     answered: float | None = None
     outcome: Outcome = "unknown"
@@ -42,72 +51,72 @@ class Op(msgspec.Struct, kw_only=True, omit_defaults=True):
     status: int = 0
     """HTTP status of the response; 0 if there was none, or the client does not record it."""
     body: str = ""
-    """What create or append brings; what read or live got."""
+    """The data sent by a create or append, or received by a read or live delivery."""
     start: str = ""
-    """Of read and live: the offset that was asked from, as ``START`` where the beginning was."""
+    """Read and live: the requested offset. The start of the stream is recorded as ``START``."""
     next: str = ""
-    """Stream-Next-Offset of what was acknowledged."""
+    """The ``Stream-Next-Offset`` of a successful response."""
     closes: bool = False
-    """Create and append: asks to close; an append without a body only closes."""
+    """Create and append: whether the request closes the stream. An append without a body only closes it."""
     closed: bool = False
-    """Read and live: was told that the stream is closed, and ends here."""
+    """Read and live: whether the response reported the end of a closed stream."""
     up_to_date: bool = False
-    """Read: was told that there is no more. Such a read is linearizable."""
+    """Read: whether the response reached the tail. Such a read is linearizable."""
     existed: bool = False
-    """Create: was told that it was there (200, not 201)."""
+    """Create: whether the stream already existed (200 instead of 201)."""
     duplicate: bool = False
-    """Append of a producer: was told that it was stored before."""
+    """Producer append: whether the response reported a duplicate."""
     attempts: int = 1
     producer: tuple[str, int, int] | None = None
-    """Id, epoch, sequence."""
+    """Producer ID, epoch and sequence number."""
     ttl_s: float | None = None
     source: str = ""
     at: str = ""
-    """Create: forks ``source`` at this offset."""
+    """Create: the offset at which ``source`` is forked."""
     last: bool = False
-    """Live: the reader was given all the time it needs, and must have got everything."""
+    """Live: whether this is the final delivery, by which the reader must have received everything."""
 
     @property
     def writes(self) -> bool:
-        """Whether it brings a body."""
+        """Whether the request carries a body."""
         return bool(self.body) and self.kind in ("create", "append")
 
 
 def line(label: str, size: int = 0) -> str:
-    """A line that proves itself: its label, which nobody else uses, filler up to about ``size``, and a checksum."""
+    """Return a line with a unique label, padding up to about ``size`` bytes, and a checksum."""
     body = f"{label}|{'.' * max(0, size - len(label) - 11)}"
     return f"{body}|{zlib.crc32(body.encode()):08x}\n"
 
 
 def offset(text: str) -> tuple[int, int]:
-    """Generation and position of an offset."""
+    """Parse an offset into its generation and position."""
     generation, _, position = text.partition("_")
     return int(generation), int(position)
 
 
 class Recorder:
-    """All that was done, and a clock that never shows the same twice."""
+    """A list of operations and a strictly increasing clock."""
 
     def __init__(self) -> None:
         self.ops: list[Op] = []
         self._last = 0.0
 
     def now(self, time_s: float) -> float:
-        """``time_s``, or a little later if something happened at the same time."""
+        """Return ``time_s``, or a slightly later time if that is needed to keep times strictly increasing."""
         self._last = max(time_s, self._last + 1e-6)
         return self._last
 
     def add(self, op: Op) -> Op:
-        """Write down what was begun; its answer is filled in later."""
+        """Record an operation when it starts. The caller fills in the response later."""
         self.ops.append(op)
         return op
 
 
 def dump(ops: Iterable[Op]) -> bytes:
-    """As JSON lines."""
+    """Encode operations as JSON lines."""
     return b"".join(msgspec.json.encode(op) + b"\n" for op in ops)
 
 
 def load(lines: bytes) -> Iterator[Op]:
-    """From JSON lines."""
+    """Decode operations from JSON lines."""
     return (msgspec.json.decode(each, type=Op) for each in lines.splitlines() if each)

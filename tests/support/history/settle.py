@@ -11,7 +11,7 @@ from tests.support.history.records import Op
 
 
 def settle(ops: Iterable[Op], reads: Mapping[str, Op]) -> None:
-    """Mark operations with an unknown outcome as acknowledged or refused, in place.
+    """Mark operations with an unknown outcome as acknowledged or rejected, in place.
 
     Args:
         ops: The history.

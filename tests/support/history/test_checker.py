@@ -1,22 +1,22 @@
-"""The checker: silent about what a right server did, and about each wrong one, or each altered record, it speaks."""
+"""The checker accepts the histories of a correct server, and rejects buggy servers and altered records."""
 
 from collections.abc import Callable
 
 import pytest
 
 from tests.support.history.checker import Bounds, check
+from tests.support.history.generator import AGAIN, PLAIN, TTL_S, Server, Story, Stream
 from tests.support.history.records import START, Op, dump, line, load
-from tests.support.history.story import AGAIN, PLAIN, TTL_S, Server, Story, Stream
 
 TRIES = 12
-"""A bug shows in one of so many histories."""
+"""Each bug must be detected in at least one of this many histories."""
 
 
 @pytest.mark.parametrize("number", range(60))
 def test_silent_about_a_right_server(number: int) -> None:
     story = Story(number)
     assert check(story.ops, Bounds(late_s=30)) == []
-    assert list(load(dump(story.ops))) == story.ops, "and records survive their form as lines"
+    assert list(load(dump(story.ops))) == story.ops, "records must round-trip through JSON lines"
 
 
 class Loses(Server):
@@ -28,7 +28,7 @@ class Loses(Server):
 
 
 class LosesLate(Server):
-    """A new leader that lacks the newest append, some time after it was acknowledged."""
+    """A server that loses the latest append some time after acknowledging it, like a new leader that lacks it."""
 
     def read(self, op: Op, stream: Stream, now: float) -> None:
         if self.random.random() < 0.05 and len(stream.ends) > 2 and stream.ends[-2] >= stream.before:
@@ -282,7 +282,7 @@ def test_a_reader_that_lacks_the_end_is_incomplete() -> None:
 
 
 def batch(next_offset: str, attempts: int) -> list[Op]:
-    """A producer's append, and two reads that find it in one stream and in the next one of that path."""
+    """Return a history in which a producer's append is acknowledged in one stream and read from its successor."""
     body = line("x1")
     ops = [Op(kind="create", path="s", sent=0, answered=1, outcome="acked", next=START)]
     ops.append(Op(kind="append", path="s", sent=2, answered=9, outcome="acked", body=body, producer=("p", 0, 0)))
@@ -302,7 +302,7 @@ def test_an_append_sent_twice_may_meet_two_streams_and_one_sent_once_may_not() -
 
 
 def test_where_an_append_stands_is_compared_with_what_was_told_of_that_stream() -> None:
-    """Its first attempt came to one stream, unanswered; that expired, and the second came to the next."""
+    """The first attempt is stored without a response. The stream is then recreated and the retry is stored again."""
 
     def story(attempts: int, generation: int) -> list[Op]:
         before, body = line("x0"), line("x1")

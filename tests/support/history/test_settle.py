@@ -127,7 +127,7 @@ INVALID: dict[str, State] = {
     "record after the close": {"b": Found(lines("b1 b2 b3"), closed=True)},
     "closed at another offset": {"b": Found(lines("b1 b2"), 3, closed=True)},
     "closed without a request": {"a": Found(lines(A), closed=True)},
-    "refused append stored": {"b": Found(lines("b1 b3 b2"), closed=True)},
+    "rejected append stored": {"b": Found(lines("b1 b3 b2"), closed=True)},
     "deleted stream resurrected": {"d": Found()},
     "soft-deleted stream resurrected": {"c": Found()},
     "404 despite a fork": {"c": 404},

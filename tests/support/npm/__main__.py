@@ -1,4 +1,4 @@
-"""``python -m tests.support.npm FOLDER``: build the pages there, with the Node that the tests use; once."""
+"""Build the web pages of an npm project unless they are already built: ``python -m tests.support.npm FOLDER``."""
 
 import sys
 from pathlib import Path

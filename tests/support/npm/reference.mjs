@@ -1,4 +1,4 @@
-// The npm reference server, for comparison: node reference.mjs PORT [DATA_DIR]. In memory without a folder.
+// Runs the npm reference server: node reference.mjs PORT [DATA_DIR]. Without DATA_DIR, it stores streams in memory.
 import { DurableStreamTestServer } from "@durable-streams/server"
 
 const [port, dataDir] = process.argv.slice(2)

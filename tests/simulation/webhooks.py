@@ -1,4 +1,4 @@
-"""The way from a node to whom a subscription wakes over HTTP."""
+"""Simulated HTTP client for webhook deliveries."""
 
 import asyncio
 import json
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class Hooks:
-    """See ``subscribing.Hooks``; ``workshop`` answers."""
+    """Webhook client that delivers every request to the subscription workload."""
 
     def __init__(self, life: "Life") -> None:
         self._world = life.node.world
@@ -34,7 +34,7 @@ class Hooks:
             else:
                 answer.set_result(done.result())
 
-        # Whoever is told goes on though the node ends that told him.
+        # The receiver runs outside the node's context, so it continues if the node crashes.
         begin = lambda: loop.create_task(workshop.receive(json.loads(body))).add_done_callback(told)  # noqa: E731
         loop.call_soon(begin, context=self._world.outside)
         return await answer

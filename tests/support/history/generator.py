@@ -1,6 +1,6 @@
-"""A history of a server that does everything right, made up from a seed; and servers that do one thing wrong.
+"""Generator of random histories from an in-memory model server, for testing the checker.
 
-Each operation takes effect at one moment between its being sent and its being answered, so they overlap.
+Each operation takes effect at one instant between its request and its response, and operations overlap in time.
 """
 
 from random import Random
@@ -9,12 +9,12 @@ from tests.support.history.records import START, Op, Recorder, line
 
 PLAIN = ("a", "b", "c")
 AGAIN = "again"
-"""Is deleted and made again and again."""
+"""Path of the stream that is repeatedly deleted and recreated."""
 TTL_S = 20.0
 
 
 class Stream:
-    """One stream as the server has it."""
+    """The model server's state of one stream."""
 
     def __init__(self, generation: int, inherited: str = "", begins: str = START) -> None:
         self.generation = generation
@@ -38,7 +38,7 @@ class Stream:
 
 
 class Server:
-    """Does everything right; ``Story`` asks the methods that a bad one overrides."""
+    """A correct server. Tests inject bugs by overriding its methods."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -46,7 +46,7 @@ class Server:
         self.generations = 0
 
     def apply(self, op: Op, now: float) -> None:
-        """Let an operation take effect, and note in it what its answer will say."""
+        """Apply an operation and record its response in ``op``."""
         stream = self.streams.get(op.path)
         if stream is not None and stream.ttl_s is not None and now - stream.touched > stream.ttl_s:
             del self.streams[op.path]
@@ -106,7 +106,7 @@ class Server:
 
 
 class Story:
-    """Clients that ask a server; ``ops`` is what they wrote down."""
+    """A random client workload against a server. ``ops`` holds the resulting history."""
 
     def __init__(self, seed: int, server: type[Server] = Server, steps: int = 300) -> None:
         self.random = Random(seed)

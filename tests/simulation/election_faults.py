@@ -1,4 +1,4 @@
-"""Faults that go after elections: leaders and voters that fail in the moment in which it matters most."""
+"""Faults that crash or isolate leaders and voters at the critical moments of an election."""
 
 import asyncio
 import contextlib
@@ -12,7 +12,10 @@ __all__ = ["KINDS"]
 
 
 def election(weight: int) -> Callable[[Fault], Fault]:
-    """As ``fault``, of what waits for elections: one at a time, and the spread of their timeouts is its own."""
+    """Register a fault that waits for elections.
+
+    Only one such fault runs at a time. It may change the election timeout jitter, which is restored afterwards.
+    """
 
     def keep(play: Fault) -> Fault:
         @wraps(play)
@@ -31,8 +34,8 @@ def election(weight: int) -> Callable[[Fault], Fault]:
 
 
 @election(3)
-async def unlucky_leaders(faults: Faults) -> None:
-    """The leader is struck, and those that are elected next, while they replicate what they found; and come back."""
+async def unstable_leaders(faults: Faults) -> None:
+    """Crash or isolate several successive leaders while they replicate their logs. Each returns later."""
     random, world = faults.random, faults.world
     for number in range(random.randint(3, 6)):
         if number:
@@ -67,11 +70,12 @@ def _strike(faults: Faults, node: Node) -> None:
 
 
 @election(2)
-async def unlucky_voters(faults: Faults) -> None:
-    """The leader ends, several stand at once, and the power of those that vote fails: they must not vote again."""
+async def unstable_voters(faults: Faults) -> None:
+    """Force a split election and cut the power of nodes that have just voted. They must not vote twice in a term."""
     random, world = faults.random, faults.world
     world.spread = 1
-    for node in random.sample(world.nodes, random.randint(0, 2)):  # Its own vote comes late, and so does what it asks.
+    # A slow disk delays a candidate's own vote, and therefore its vote requests.
+    for node in random.sample(world.nodes, random.randint(0, 2)):
         faults.slow(node, random.choice(((0.02, 0.06), (0.1, 0.4))), 4.0)
     leader = world.leader
     if leader is not None:
@@ -87,8 +91,8 @@ async def unlucky_voters(faults: Faults) -> None:
 
 
 @election(5)
-async def voter_between(faults: Faults) -> None:
-    """Two sides that do not hear each other want the vote of a leader that ended; its power fails when one has it."""
+async def voter_crash_in_split_vote(faults: Faults) -> None:
+    """Make two partitioned groups compete for the former leader's vote, and cut its power once it has voted."""
     random, world = faults.random, faults.world
     voter = world.leader
     if voter is None:
@@ -97,7 +101,7 @@ async def voter_between(faults: Faults) -> None:
     others = random.sample(faults.others(voter), len(world.nodes) - 1)
     early, late = others[: len(others) // 2], others[len(others) // 2 :]
     faults.later_block([link for a in early for b in late for link in ((a.name, b.name), (b.name, a.name))], 4.0)
-    for node in late:  # These stand first, and ask when their own vote is durable.
+    for node in late:  # These nodes campaign first, but request votes only once their own vote is durable.
         faults.slow(node, (0.3, 0.5), 3.0)
     for node in (*early, voter):
         node.hesitates = 10 if node is voter else 2
@@ -120,8 +124,8 @@ async def voter_between(faults: Faults) -> None:
 
 
 @fault(4)
-async def hand_overs(faults: Faults) -> None:
-    """The lead goes from one to the next, while many batches are under way."""
+async def graceful_leadership_transfers(faults: Faults) -> None:
+    """Transfer leadership several times while many producer batches are in flight."""
     for _ in range(faults.random.randint(2, 5)):
         leader = faults.world.leader
         if leader is not None:
@@ -130,7 +134,7 @@ async def hand_overs(faults: Faults) -> None:
 
 
 async def _hand_over(faults: Faults, leader: Node) -> None:
-    """What is on its way to a leader is refused one after the other, while the next leader is heard of already."""
+    """Transfer leadership over slow links, so that rejections from the old leader arrive after the new one is known."""
     random, world, life = faults.random, faults.world, leader.life
     if life is None or life.paused or life.stopping or not life.serves:
         return
@@ -147,7 +151,7 @@ async def _hand_over(faults: Faults, leader: Node) -> None:
 
 @election(2)
 async def contested_elections(faults: Faults) -> None:
-    """Leaders are cut off, several stand in the same term, and what they are told is told twice."""
+    """Isolate leaders repeatedly, with several candidates per term and duplicated messages."""
     random, world = faults.random, faults.world
     weather, doubles = world.network.weather, world.network.weather.doubles
     world.spread, weather.doubles = random.choice((1, 2, 4)), 0.5
@@ -163,10 +167,10 @@ async def contested_elections(faults: Faults) -> None:
 
 @election(3)
 async def figure_eight(faults: Faults) -> None:
-    """Two leaders are cut off by turns, each with what it alone has (Raft paper, figure 8).
+    """Isolate two leaders alternately, each with entries that no other node has (Raft paper, figure 8).
 
-    The first one brings others what it wrote and nobody got. The second one, cut off in the moment it was elected, has
-    a newer entry in its place; it comes back when the first one is gone again, and has just applied something.
+    The first leader returns and replicates its old entries. The second, isolated right after its election, has an entry
+    of a later term at the same index. It returns when the first has just applied an entry and is isolated again.
     """
     random, world = faults.random, faults.world
     first = world.leader
@@ -188,8 +192,8 @@ async def figure_eight(faults: Faults) -> None:
 
 
 @fault(3)
-async def fresh_majority(faults: Faults) -> None:
-    """Slow disks; then the power of a bare majority fails, and who could help it out is cut off for long."""
+async def forced_majority_restart(faults: Faults) -> None:
+    """Slow down the disks of a bare majority and cut its power, while the other nodes stay isolated for seconds."""
     random, world = faults.random, faults.world
     nodes = random.sample(world.nodes, len(world.nodes))
     hit, rest = nodes[: len(nodes) // 2 + 1], nodes[len(nodes) // 2 + 1 :]

@@ -1,4 +1,4 @@
-"""A document of Yjs that is merged meanwhile: whoever reads it, from anywhere, comes to what was written."""
+"""Yjs workload: a reader that starts at any offset must converge on the written document despite compaction."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -19,11 +19,11 @@ from tests.simulation.clients import BrokenConnection, Client, What
 
 PATH = f"{LOGS}sim/notes"
 Known = tuple[bytes, Offset]
-"""What a reader came to, and where that is."""
+"""A reader's document state, encoded as an update, and the offset that it has reached."""
 
 
 class Editor(Client):
-    """Writes it, alone. What was sent may come late, or twice."""
+    """The document's only writer. Its updates may be reordered or duplicated."""
 
     async def run(self) -> None:
         self.doc: Doc[Any] = Doc(client_id=1)
@@ -52,7 +52,8 @@ class Editor(Client):
             self.random.shuffle(late)
             while late and self.random.random() < 0.7:
                 await self._write(late.pop())
-        self.doc.unobserve(watching)  # A circle through Rust, which no collector sees: the whole world would stay.
+        # The collector cannot see this reference cycle through Rust, which would leak the whole world.
+        self.doc.unobserve(watching)
         for each in late:
             await self._write(each)
 
@@ -64,7 +65,7 @@ class Editor(Client):
         assert isinstance(await self.until_done(lambda streams: streams.append(command)), Appended)
 
     async def _read(self, known: Known, ask: Callable[[What], Awaitable[Any]]) -> str:
-        """On from what somebody knew once; the text then."""
+        """Read from a saved reader state to the tail, and return the resulting text."""
         (update, at), doc = known, Doc[Any]()
         placing, more = Placing(doc), True
         placing.place([update])
@@ -75,24 +76,24 @@ class Editor(Client):
             if page.content:
                 placing.place(frames.split(page.content))
             at, more = page.next, not page.up_to_date
-        if not placing._left:  # Else it is more than the document has.
+        if not placing._left:  # With pending updates, the offset would cover more than the document contains.
             self._known.append((doc.get_update(), at))
         return str(doc.get("text", type=Text))
 
     async def finish(self) -> None:
-        """All is well, and nobody writes: every node shows all of it, to whoever begins or goes on."""
+        """Check that every node serves the complete document to both a new and a resuming reader."""
         wanted = str(self.doc.get("text", type=Text))
         for node in self.world.nodes:
             for known in (self._known[0], self.random.choice(self._known)):
                 try:
                     found = await self._read(known, partial(self.once, None, life=node.serving))  # type: ignore[arg-type]
                 except (BrokenConnection, ConnectionRefusedError, ClusterError) as error:
-                    self.world.wrong.append(f"{node.name} does not show notes though all is well: {error!r}")
+                    self.world.wrong.append(f"{node.name} cannot serve the Yjs document after healing: {error!r}")
                     return
                 if found != wanted:
-                    self.world.wrong.append(f"{node.name} shows {found!r} from {known[1]} on, and not {wanted!r}")
+                    self.world.wrong.append(f"{node.name}: read {found!r} from {known[1]}, expected {wanted!r}")
         leader = self.world.leader
         if leader is not None and leader.life is not None:
-            found = leader.life.streams.lifetimes.here(PATH)
-            assert isinstance(found, tuple)
-            self.world.marks["notes merged"] += found[1].base is not None
+            stream = leader.life.streams.lifetimes.here(PATH)
+            assert isinstance(stream, tuple)
+            self.world.marks["Yjs document compacted"] += stream[1].base is not None

@@ -1,4 +1,4 @@
-"""The checker against a search that tries every order: silent where one exists, and mostly not where none does."""
+"""Comparison of the checker with a brute-force linearizability search."""
 
 from collections.abc import Sequence
 from random import Random
@@ -12,9 +12,9 @@ def at(position: int) -> str:
 
 
 def explained(ops: Sequence[Op], text: str = "", exists: bool = False) -> bool:
-    """Whether the operations, each taking effect at one moment while it was under way, can have had these answers.
+    """Return whether some order of the operations, each taking effect while in flight, explains their responses.
 
-    One that is unknown may take effect at any time after it was sent, or never.
+    An operation with an unknown outcome may take effect at any time after it was sent, or never.
     """
     left = [op for op in ops if op.outcome != "unknown"]
     if not left:
@@ -46,7 +46,7 @@ def _effect(op: Op, text: str, exists: bool) -> tuple[str, bool] | None:
 
 
 def made_up(random: Random) -> list[Op]:
-    """A few operations on one stream with answers that may be true: a right run, in which something was changed."""
+    """Return a short, valid history of one stream."""
     ops: list[Op] = []
     text, exists = "", False
     for number in range(random.randint(3, 6)):
@@ -71,7 +71,7 @@ def made_up(random: Random) -> list[Op]:
 
 
 def change(random: Random, ops: list[Op]) -> None:
-    """Give some operation another time, or a read another answer."""
+    """Shift an operation in time, or alter the result of a read."""
     op = random.choice(ops)
     reads = [each for each in ops if each.kind == "read" and each.outcome == "acked"]
     if reads and random.random() < 0.5:

@@ -1,4 +1,4 @@
-"""Live readers: through the service as ``gateway.live`` does it, or through the gateway itself, as SSE."""
+"""Live readers, which use either the stream service directly or the HTTP application's SSE endpoint."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ SOON_S = 0.02
 
 
 class Tail:
-    """Goes on at another node where it was, whenever one ends its connection."""
+    """A live reader that resumes from its offset on a random node whenever its connection ends."""
 
     def __init__(self, world: "World", number: int, random: Random, path: str) -> None:
         self.sse = random.random() < 0.5
@@ -41,11 +41,11 @@ class Tail:
                 await life.ask(lambda: follow(life), 0.0003, 0.0003)  # noqa: B023
                 await asyncio.sleep(0.01)
             except (BrokenConnection, ClusterError):
-                self.world.marks["live read went on elsewhere"] += 1
+                self.world.marks["live read reconnected"] += 1
                 await asyncio.sleep(self.random.uniform(0.01, 0.2))
 
     async def follow(self, life: Life) -> None:
-        """As ``gateway.live`` does, in the node's process: register, read, wait."""
+        """Follow the stream in the node's process as the live read handler does: watch, read, wait."""
         streams = life.streams
         ends_s = self.world.loop.now_s + CONNECTION_S
         moved, woken = True, False
@@ -57,15 +57,15 @@ class Tail:
                     moved = woken = await watch.wait(0.5)
                     continue
                 if page.bodies and not moved and not watch.moved:
-                    self.world.wrong.append(f"{self.path} moved at {life.node.name}, and nobody woke {self.name}")
+                    self.world.wrong.append(f"{self.path} grew on {life.node.name} without waking {self.name}")
                 if page.bodies or page.closed:
                     self.deliver(b"".join(page.bodies), str(page.next), closed=page.closed)
                 if page.up_to_date:
-                    # Who was woken for nothing looks again soon: what it was woken for may be here only now.
+                    # After a wakeup without data, read again soon: the data may have become visible only since.
                     moved = woken = await watch.wait(SOON_S if woken and not page.bodies else 1.0)
 
     async def follow_events(self, life: Life) -> None:
-        """One request to the gateway; what it sends arrives at once."""
+        """Follow the stream with one SSE request. The response arrives without network delay."""
         got = bytearray()
         left: asyncio.Future[None] = self.world.loop.create_future()
         self.world.loop.call_later(CONNECTION_S, lambda: left.done() or left.set_result(None))
@@ -108,7 +108,7 @@ class Tail:
         self.world.history.add(op)
 
     def finish(self) -> None:
-        """It was given all the time it needs."""
+        """Record a final, empty delivery, which tells the checker that the reader must have received everything."""
         if self.done:
             return
         self.done = True

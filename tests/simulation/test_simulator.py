@@ -1,4 +1,4 @@
-"""The simulation itself: a seed is always the same run, disks forget what they should, and what is wrong is seen."""
+"""Tests of the simulator itself: determinism, bug detection, and the simulated disk and event loop."""
 
 import asyncio
 import gc
@@ -14,7 +14,7 @@ from durable_streams_cluster.raft import leader
 from durable_streams_cluster.replica.read_barrier import Barriers
 from durable_streams_cluster.replica.sessions import Sessions
 from durable_streams_cluster.storage.kv import Family, WriteBatch, WriteStalled
-from tests.simulation import runs
+from tests.simulation import runner
 from tests.simulation.disk import NodeDisk, SimDisk
 from tests.simulation.loop import VirtualLoop, context_of
 from tests.simulation.world import LEAST_ACKED, LEAST_FAULTS, World, run, simulated
@@ -23,7 +23,7 @@ from tests.support.kv import has
 
 @pytest.mark.slow
 def test_the_same_seed_is_the_same_run_in_another_process() -> None:
-    """Whatever the order of sets there."""
+    """The run must not depend on the iteration order of sets."""
     shown = [
         subprocess.run(
             [sys.executable, "-m", "tests.simulation", "--seed", "11"],
@@ -49,25 +49,25 @@ def test_a_seed_has_no_violation(number: int) -> None:
 
 @pytest.mark.slow
 def test_the_slowest_world_has_the_time_for_its_writes() -> None:
-    """Entry by entry over the slowest links: this one came to 485, with the cluster as fast as its links let it be."""
+    """This seed replicates one entry at a time over the slowest links. It reached only 485 writes in 60 seconds."""
     with simulated() as loop:
         world = World(7352, loop)
-        assert world.trickles, "the seed draws another world now: look for one like this"
+        assert world.trickles, "this seed's configuration changed; find another slow one"
         assert world.network.weather.spread_s == 0.06
     assert run(7352).wrong == []
 
 
 @pytest.mark.slow
 def test_a_seed_leaves_no_world_behind(caplog: pytest.LogCaptureFixture) -> None:
-    """Each has some 8 MB, and a process runs thousands."""
-    caplog.set_level(logging.CRITICAL + 1)  # pytest keeps what is logged, with all that an exception knows.
+    """A world takes about 8 MB, and one process runs thousands of seeds."""
+    caplog.set_level(logging.CRITICAL + 1)  # pytest keeps log records, whose tracebacks would reference the world.
     run(60)
-    for _ in range(2):  # What a coroutine does at its end may keep it for one more.
+    for _ in range(2):  # A coroutine's cleanup code can keep it alive for one more collection.
         gc.collect()
     assert not [each for each in gc.get_objects() if type(each) is World and each.seed == 60]
 
 
-# ------------------------------------------------------------------------------------------------ it sees what is wrong
+# -------------------------------------------------------------------------------------------------------- bug detection
 
 
 def caught() -> bool:
@@ -95,7 +95,7 @@ def test_a_leader_that_counts_alone_is_seen(monkeypatch: pytest.MonkeyPatch) -> 
     assert caught()
 
 
-# ------------------------------------------------------------------------------------------------------------ its parts
+# ------------------------------------------------------------------------------------------------- simulated components
 
 
 def batch(number: int) -> WriteBatch:
@@ -115,11 +115,11 @@ def test_a_power_cut_takes_a_suffix_of_what_was_not_synced() -> None:
         lost = disk.cut()
         again = disk.open()
         found = [number for number in range(6) if has(again, Family.DATA, b"%d" % number)]
-        assert found == list(range(6 - lost)), "a prefix"
+        assert found == list(range(6 - lost)), "the surviving writes must be a prefix"
         left.add(len(found))
         with pytest.raises(AssertionError):
             kv.write(batch(7))
-    assert min(left) == 3, "what was synced stays"
+    assert min(left) == 3, "synced writes must survive"
     assert max(left) == 6
 
 
@@ -189,9 +189,9 @@ def test_everything_waiting_is_a_deadlock() -> None:
 
 @pytest.mark.slow
 def test_marks_that_are_hardly_seen_are_told() -> None:
-    summary = runs.Summary()
+    summary = runner.Summary()
     result = run(3)
     for seed in range(100):
         summary.add(result._replace(seed=seed))
-    assert set(summary.missing()) == {mark for mark in runs.EXPECTED if not result.marks[mark]}
+    assert set(summary.missing()) == {mark for mark in runner.EXPECTED if not result.marks[mark]}
     assert "100 seeds" in summary.table()

@@ -1,4 +1,4 @@
-"""A stream of change events that is compacted meanwhile: whoever reads it, from anywhere, comes to the same rows."""
+"""State Protocol workload: a reader that starts at any offset must materialize the same rows despite compaction."""
 
 import asyncio
 import json
@@ -11,21 +11,21 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.streams.commands import Append, Create, Producer
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
-from tests.simulation.bounds import ROWS
 from tests.simulation.clients import BrokenConnection, Client, What
+from tests.simulation.knobs import ROWS
 
 JSON = "application/json"
 Rows = dict[str, dict[str, int]]
 
 
 class Scribe(Client):
-    """Writes it, alone, and reads it: it knows the rows behind each of its appends."""
+    """The stream's only writer, which also reads it and knows the expected rows after each append."""
 
     async def run(self) -> None:
         self.rows: Rows = {}
         self.after: dict[Offset, Rows] = {START: {}}
         self.read_up_to: list[tuple[str, Offset, Rows]] = []
-        """Where somebody stood, what he had come to, and from where he began."""
+        """Start offset, end offset and resulting rows of each completed read."""
         create = Create(ROWS, JSON, None, None, False, b"", None, owner="r")
         assert isinstance(await self.until_done(lambda streams: streams.create(create)), Created)
         number = 0
@@ -54,18 +54,18 @@ class Scribe(Client):
         return {"type": "row", "key": key, "value": value, "headers": {"operation": operation}}
 
     async def _read(self, at: Offset) -> None:
-        """On from where somebody stood once, who knew the rows there."""
+        """Resume from an earlier offset with the rows as of that offset, and save the result for ``finish``."""
         place, rows = await self._on_from(at, self.until_done)
         self.read_up_to.append((str(at), place, rows))
 
     async def _on_from(self, at: Offset, ask: Callable[[What], Awaitable[Any]]) -> tuple[Offset, Rows]:
-        """Where he comes to, and with which rows; who is told that he cannot begins anew."""
+        """Read to the tail and return its offset and the rows. Restart from the beginning if the offset is gone."""
         rows = self.after[at]
         while True:
             place = at if at != START else From.START
             page = await ask(lambda streams: streams.read(ROWS, place, 300))  # noqa: B023
             if isinstance(page, OffsetGone) and at != START:
-                self.world.marks["rows read anew"] += 1
+                self.world.marks["state read restarted"] += 1
                 rows, at = {}, START
                 continue
             assert isinstance(page, Page), page
@@ -74,29 +74,29 @@ class Scribe(Client):
                 return at, rows
 
     async def finish(self) -> None:
-        """All is well, and nobody writes: every node shows the same, and whoever read before was right."""
+        """Check that every node serves the final rows, and that every earlier read was correct."""
         for node in self.world.nodes:
             try:
                 at, rows = await self._on_from(START, partial(self.once, None, life=node.serving))  # type: ignore[arg-type]
             except (BrokenConnection, ConnectionRefusedError, ClusterError) as error:
-                self.world.wrong.append(f"{node.name} does not show rows though all is well: {error!r}")
+                self.world.wrong.append(f"{node.name} cannot serve the state stream after healing: {error!r}")
                 return
             if rows != self.rows:
-                self.world.wrong.append(f"{node.name} shows rows {rows} at {at}, and not {self.rows}")
+                self.world.wrong.append(f"{node.name} returned rows {rows} at {at}, expected {self.rows}")
         for began, at, rows in self.read_up_to:
             if rows != self.after[at]:
-                self.world.wrong.append(f"who read from {began} to {at} has {rows}, and not {self.after[at]}")
+                self.world.wrong.append(f"read from {began} to {at} returned {rows}, expected {self.after[at]}")
         assert all(node.life.compactor.puzzled == 0 for node in self.world.nodes if node.life is not None)
         leader = self.world.leader
         if leader is not None and leader.life is not None:
             found = leader.life.streams.lifetimes.here(ROWS)
             assert isinstance(found, tuple)
-            self.world.marks["rows compacted"] += found[1].base is not None
-            self.world.marks["deletions forgotten"] += found[1].head > 0
+            self.world.marks["state stream compacted"] += found[1].base is not None
+            self.world.marks["tombstones dropped"] += found[1].head > 0
 
 
 def folded(rows: Rows, events: list[dict[str, Any]]) -> Rows:
-    """The rows after these events."""
+    """Return the rows that result from applying these events."""
     rows = dict(rows)
     for event in events:
         if event["headers"]["operation"] == "delete":

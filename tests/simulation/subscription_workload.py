@@ -1,4 +1,4 @@
-"""Workers who are woken by subscriptions: all that is written comes to one of them, and what is done stays done."""
+"""Subscription workload: every message must reach a worker, and acknowledged offsets must never regress."""
 
 import asyncio
 import json
@@ -23,31 +23,31 @@ if TYPE_CHECKING:
 JSON = "application/json"
 WAKES = "wakes"
 PULLED, TOLD, PASSING = "pulled", "told", "passing"
-"""Subscriptions to the same streams: of workers, of a webhook, and one that is deleted again and again."""
+"""Three subscriptions to the same streams: pull-wake, webhook, and one that is repeatedly deleted and recreated."""
 WORKERS = 3
 DRAINED_S = 60.0
-"""After everything was healed and nobody writes any more, all is done within so long."""
+"""Deadline for processing all messages once faults are healed and writes have stopped."""
 
 Document = dict[str, Any]
 
 
 class Workshop(Client):
-    """Writes what there is to do, and does it."""
+    """A client that appends jobs, and also runs the workers and the webhook receiver that process them."""
 
     async def run(self) -> None:
         self.lease_s = 5.0 if self.world.trickles else 1.0
-        """What follows from its end is so seldom that clients get something done, too."""
+        """Longer when replication is slow, so that writes caused by lease expiry do not starve the clients."""
         self.written = dict[str, list[int]]()
         self.seen: dict[str, set[tuple[str, int]]] = {PULLED: set(), TOLD: set()}
-        """Path and number of what somebody did."""
+        """Path and number of each processed job, by subscription."""
         self.acked: dict[str, dict[str, str]] = {PULLED: {}, TOLD: {}}
-        """How far each stream is done for certain."""
+        """Confirmed acknowledged offset of each stream, by subscription."""
         self.resent = False
-        """The last answer was to a request that had been sent before."""
+        """Whether the last response was to a retried request."""
         self.unanswered: Counter[tuple[str, str]] = Counter()
-        """Requests by operation and name that were given up: each may yet be carried out, once, at any time."""
+        """Number of abandoned requests, by operation and subscription. Each may still be applied once, at any time."""
         self.generations: dict[str, dict[int, str]] = {PULLED: {}, TOLD: {}}
-        """Who claimed each, or which wake that was."""
+        """The worker or wake ID that holds each generation, by subscription."""
         await self._create(WAKES)
         for name in (PULLED, TOLD, PASSING):
             await self._subscribe(name)
@@ -76,14 +76,14 @@ class Workshop(Client):
             wanted = {"type": "webhook", "webhook": {"url": "https://worker.test/"}}
         wanted |= {"pattern": "jobs/*", "lease_ttl_ms": round(1000 * self.lease_s)}
         status = 404
-        while status == 404:  # A deletion that was given up, and sent again, came late.
+        while status == 404:  # An abandoned attempt of an earlier deletion was applied late.
             status, told = await self.control("create", name, wanted)
         assert status in (200, 201), told
 
     async def control(
         self, operation: Operation, name: str, body: object = None, token: str = ""
     ) -> tuple[int, Document]:
-        """Ask until there is an answer."""
+        """Send a subscription request, retrying until it gets a response. Return the status and the JSON body."""
         asked = RoutedRequest(
             route=Route(operation, name),
             body=json.dumps(body).encode() if body is not None else b"",
@@ -120,12 +120,12 @@ class Workshop(Client):
     # ------------------------------------------------------------------------------------------------------- deletions
 
     async def _pass(self) -> None:
-        """A subscription is deleted, and another one has its name: nothing of the first counts any more."""
+        """Delete and recreate a subscription, and check that claims on the old one are fenced."""
         status, claim = await self.control("claim", PASSING, {"worker": self.name})
         assert (await self.control("delete", PASSING))[0] == 204
         gone, _ = await self.control("claim", PASSING, {"worker": self.name})
         if gone != 404:
-            self.world.wrong.append(f"a subscription that was deleted answers {gone}")
+            self.world.wrong.append(f"claim on a deleted subscription returned {gone}, expected 404")
         await self._subscribe(PASSING)
         if status == 200:
             said = {"wake_id": claim["wake_id"], "generation": claim["generation"], "done": True}
@@ -135,12 +135,12 @@ class Workshop(Client):
                 await self._subscribe(PASSING)
                 status, _ = await self.control("ack", PASSING, said, claim["token"])
             if status != 409:
-                self.world.wrong.append(f"who worked for a deleted subscription is answered {status}")
+                self.world.wrong.append(f"ack for a deleted subscription returned {status}, expected 409")
 
     # ------------------------------------------------------------------------------------------------------------ work
 
     async def _work(self, worker: str) -> None:
-        """Claims what the wake stream tells of, and nothing else."""
+        """Run a worker that claims work only when the wake stream announces it."""
         at: Any = From.START
         while True:
             await asyncio.sleep(self.random.uniform(0.05, 0.3))
@@ -153,20 +153,20 @@ class Workshop(Client):
             status, claim = await self.control("claim", PULLED, {"worker": worker})
             if status != 200:
                 continue
-            self.world.marks["claimed"] += 1
+            self.world.marks["wake claimed"] += 1
             if claim["generation"] <= before:
-                self.world.wrong.append(f"{worker} has generation {claim['generation']}, though {before} was another's")
+                self.world.wrong.append(f"{worker} claimed generation {claim['generation']} after {before}")
             await self._do(PULLED, claim, claim["token"], worker, floor)
 
     async def _do(self, name: str, claim: Document, token: str, worker: str, floor: dict[str, str]) -> None:
         generation = claim["generation"]
         if self.generations[name].setdefault(generation, worker) != worker:
-            self.world.wrong.append(f"{worker} and {self.generations[name][generation]} both have {generation}")
+            self.world.wrong.append(f"{worker} and {self.generations[name][generation]} share generation {generation}")
         acks, seen, back = [], set[tuple[str, int]](), list[str]()
         for each in claim["streams"]:
             path, begin = each["path"], each["acked_offset"]
             if begin < floor.get(path, "-1"):
-                back.append(f"{name}: {path} was done up to {floor[path]}, and is told from {begin} on")
+                back.append(f"{name}: {path} was acked up to {floor[path]} but redelivered from {begin}")
             offset = begin
             while offset < each["tail_offset"]:
                 place = From.START if offset == "-1" else parse(offset)
@@ -177,7 +177,7 @@ class Workshop(Client):
             acks.append({"stream": path, "offset": offset})
         chance = self.random.random()
         if chance < 0.1:
-            self.world.marks["worker died"] += 1
+            self.world.marks["worker crashed"] += 1
             return
         if chance < 0.2:
             await asyncio.sleep(self.random.uniform(0, 2 * self.lease_s))
@@ -187,22 +187,23 @@ class Workshop(Client):
         newer = max(self.generations[name])
         status, _ = await self.control("ack", name, said, token)
         if status != 200 and not self.resent:
-            self.world.marks["work lost"] += 1
+            self.world.marks["ack rejected"] += 1
             return
         self.seen[name] |= {each for each in seen if each[0] in {ack["stream"] for ack in acks}}
-        if status != 200:  # It was done by the request before, perhaps, and another worker was done since.
+        if status != 200:  # An earlier attempt may have succeeded, and another worker may have finished since.
             return
-        # Who is told twice of the same wake may be told what was done meanwhile, and nobody asks what he says of it.
+        # Report regressions only if the ack was accepted. A redelivered wake may carry outdated offsets, but its ack is
+        # ignored.
         self.world.wrong += back
         if newer > generation and name == PULLED:
-            self.world.wrong.append(f"{worker} was done with {generation}, though {newer} had been claimed")
+            self.world.wrong.append(f"{worker} acked generation {generation} after {newer} was claimed")
         for ack in acks:
             self.acked[name][ack["stream"]] = max(ack["offset"], self.acked[name].get(ack["stream"], "-1"))
 
     # --------------------------------------------------------------------------------------------------------- webhook
 
     async def receive(self, told: Document) -> Answered:
-        """What a webhook does, outside of any node."""
+        """Handle a webhook delivery, outside any node's process."""
         await asyncio.sleep(self.random.uniform(0.001, 0.05))
         chance = self.random.random()
         if chance < 0.2:
@@ -215,13 +216,13 @@ class Workshop(Client):
         return Answered(200, b"")
 
     async def finish(self) -> None:
-        """All is well, and nobody writes: everything is done by and by."""
+        """Check that both subscriptions eventually process every job."""
         wanted = {(path, number) for path, numbers in self.written.items() for number in numbers}
         begun_s = self.world.loop.now_s
         while any(wanted - seen for seen in self.seen.values()):
             if self.world.loop.now_s - begun_s > DRAINED_S or self.world.wrong:
                 left = {name: sorted(wanted - seen)[:5] for name, seen in self.seen.items()}
-                self.world.wrong.append(f"nobody was woken, though all is well, for {left}")
+                self.world.wrong.append(f"jobs were not processed after healing: {left}")
                 break
             await asyncio.sleep(0.2)
         for working in self.working:
@@ -232,4 +233,4 @@ class Workshop(Client):
         if leader is not None and leader.life is not None:
             found = leader.life.streams.lifetimes.here(f"{LOGS}{PULLED}")
             assert isinstance(found, tuple)
-            self.world.marks["subscription's log shorter"] += found[1].base is not None
+            self.world.marks["subscription log compacted"] += found[1].base is not None
