@@ -166,7 +166,7 @@ def nobody_invents_anything(servers: dict[str, Server]) -> None:
             assert process is not None
             assert "store is corrupt and needs repair error=" in process.errors
             assert "preserve this directory" not in process.errors
-            assert f"asks {LOOPBACK}:{servers['n1'].ports['peer']}" in process.errors
+            assert f"seeds={LOOPBACK}:{servers['n1'].ports['peer']}" in process.errors
         said = not_ready(servers["n1"])
         assert "no leader (a majority of n1, n2, n3 is needed). Next step: " in said
         assert "see durable-streams admin recover" in said

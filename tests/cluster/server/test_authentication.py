@@ -35,7 +35,7 @@ SERVICES = (streams_pb2.DESCRIPTOR.services_by_name["Streams"], admin_pb2.DESCRI
         (GrpcServer, "authenticator"),
         (GatewayApp, "authenticator"),
         (NodeServices, "authenticator"),
-        (LocalStreams, "guard"),
+        (LocalStreams, "authenticator"),
         (Node, "security"),
         (Gateway, "security"),
         (_Run, "security"),
