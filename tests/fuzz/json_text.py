@@ -24,7 +24,7 @@ PIECES = (
 
 def cut_after(record: bytes, count: int) -> int | None:
     """Return the length of the first ``count`` messages of a record, without a step limit."""
-    return json_mode.in_one_go(json_mode.cutting(record, count, sys.maxsize))
+    return json_mode.in_one_go(json_mode.find_message_end(record, count, sys.maxsize))
 
 
 def values(body: bytes) -> Any:

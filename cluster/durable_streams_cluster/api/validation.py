@@ -18,7 +18,7 @@ INVALID_JSON = "invalid_json"
 """Error code for a body that is not a valid JSON record. It is reported only for an open JSON stream."""
 TOO_LARGE = "too_large"
 
-END_OF_TIME_MS = 253_402_300_800_000
+EXPIRES_AT_LIMIT_MS = 253_402_300_800_000
 """The start of the year 10000 in Unix milliseconds, which is the exclusive upper bound on expiry times."""
 
 _CONTENT_TYPE = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+/[!#$%&'*+.^_`|~0-9A-Za-z-]+[ \t]*(;[\x20-\x7e\t]*)?")
@@ -44,7 +44,7 @@ class BadRequest(Exception):
 # --------------------------------------------------------------------------------------------------------------- paths
 
 
-def has_control(text: str) -> bool:
+def has_control_char(text: str) -> bool:
     """Return whether ``text`` contains an ASCII control character, which is not allowed in paths."""
     return _CONTROL.search(text) is not None
 
@@ -65,7 +65,7 @@ def stream_path(path: str, field: str, max_bytes: int, *, by_gateway: bool = Fal
         raise BadRequest(field, "is not UTF-8") from None
     if size > max_bytes:
         raise path_too_long(field, max_bytes)
-    if has_control(path):
+    if has_control_char(path):
         raise BadRequest(field, "has a control character")
     segments = path.split("/")
     if "" in segments:
@@ -113,7 +113,7 @@ def ttl(seconds: int, field: str) -> int:
 
 def expires_at(unix_ms: int, field: str) -> int:
     """Validate an expiry time in Unix milliseconds."""
-    if not 0 <= unix_ms < END_OF_TIME_MS:
+    if not 0 <= unix_ms < EXPIRES_AT_LIMIT_MS:
         raise BadRequest(field, "must be within the years 1970 to 9999 (UTC)")
     return unix_ms
 
@@ -173,7 +173,7 @@ def fits(size: int, limits: Limits) -> None:
         raise BadRequest("body", f"is larger than {limits.max_append_bytes} bytes", TOO_LARGE)
 
 
-def one_condition(append: Append, field: str, other: str) -> Append:
+def check_single_precondition(append: Append, field: str, other: str) -> Append:
     """Reject an append that has both a producer and an If-Match condition.
 
     The two handle a retry differently. For a producer, a duplicate is a success. For If-Match it is a failure, because

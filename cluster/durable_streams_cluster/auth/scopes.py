@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from typing import Literal, get_args
 from urllib.parse import quote, unquote
 
-from durable_streams_cluster.api.validation import has_control
+from durable_streams_cluster.api.validation import has_control_char
 from durable_streams_cluster.common.limits import RESERVED
 
 Operation = Literal["create", "append", "read", "delete", "list"]
@@ -110,6 +110,6 @@ def _place(text: str, where: str) -> str:
         path = unquote(where, errors="strict")
     except UnicodeDecodeError:
         raise ValueError(f"invalid scope {text!r}: the decoded path is not UTF-8") from None
-    if has_control(path) or any(part in ("", ".", "..") for part in path.removesuffix("/").split("/")):
+    if has_control_char(path) or any(part in ("", ".", "..") for part in path.removesuffix("/").split("/")):
         raise ValueError(f"invalid scope {text!r}: {path!r} is not a valid stream path")
     return path

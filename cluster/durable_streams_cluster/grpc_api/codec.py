@@ -77,7 +77,7 @@ def append_of(request: pb.AppendRequest, limits: Limits) -> Append:
     )
     if_match = _offset(request.if_match, "if_match") if request.HasField("if_match") else None
     append = Append(request.path, content_type, body, request.close, stream_seq, producer, if_match)
-    return validation.one_condition(append, "if_match", "producer")
+    return validation.check_single_precondition(append, "if_match", "producer")
 
 
 def place_of(text: str) -> Offset | From:
@@ -92,7 +92,7 @@ def place_of(text: str) -> Offset | From:
 def limit_of(request: pb.ListRequest) -> int:
     """Validate a list request and return its page size."""
     for field in ("prefix", "after"):
-        if validation.has_control(getattr(request, field)):
+        if validation.has_control_char(getattr(request, field)):
             raise BadRequest(field, "must not contain control characters")
     if request.limit > LIST_MOST:
         raise BadRequest("limit", f"must be a number from 1 to {LIST_MOST}")

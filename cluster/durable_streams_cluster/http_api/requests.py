@@ -137,7 +137,7 @@ def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> A
     elif not close:
         raise BadRequest("body", "must not be empty unless Stream-Closed is true")
     append = Append(path, content_type, body, close, h.stream_seq(headers, limits), producer, h.if_match(headers))
-    return validation.one_condition(append, "If-Match", "the producer headers")
+    return validation.check_single_precondition(append, "If-Match", "the producer headers")
 
 
 def decode_read(query: bytes, headers: Headers, who: Principal = ANYONE) -> ReadRequest:
@@ -172,7 +172,7 @@ def decode_list(query: bytes) -> ListRequest:
                 raise BadRequest(name or "''", "is not a list parameter; use prefix, after or limit")
             if name in given:
                 raise BadRequest(name, "may be given only once")
-            if validation.has_control(value):
+            if validation.has_control_char(value):
                 raise BadRequest(name, "must not contain control characters")  # NUL terminates a path in a storage key.
             given[name] = value
     except UnicodeDecodeError:

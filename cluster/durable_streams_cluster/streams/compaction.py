@@ -33,7 +33,7 @@ from durable_streams_cluster.streams.view import (
     Write,
 )
 
-KEEPS_DELETIONS_MS = 24 * 3600 * 1000
+TOMBSTONE_RETENTION_MS = 24 * 3600 * 1000
 """Retention of tombstones in milliseconds. A reader that is absent for longer must restart from the head."""
 
 
@@ -41,7 +41,7 @@ def old_deletions(base: Base | None, now_ms: int) -> int:
     """Return the byte position before which tombstones may be dropped at cluster time ``now_ms``, or 0."""
     if base is None:
         return 0
-    return base.settled if now_ms - base.settled_ms >= KEEPS_DELETIONS_MS else 0
+    return base.settled if now_ms - base.settled_ms >= TOMBSTONE_RETENTION_MS else 0
 
 
 def ref_of(ref: StreamRef, part: Base | Draft) -> StreamRef:

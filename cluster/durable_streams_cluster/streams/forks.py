@@ -14,7 +14,7 @@ from durable_streams_cluster.streams.view import DropStream, MoveExpiry, PutMeta
 OFFSET_FIELD = "Stream-Fork-Offset"
 SUB_OFFSET_FIELD = "Stream-Fork-Sub-Offset"
 MOST_STEPS = 500_000
-"""Maximum steps to find a message inside one append (``json_mode.cutting``).
+"""Maximum steps to find a message inside one append (``json_mode.find_message_end``).
 
 That is up to half a second, during which nothing else is applied. It is enough to reach every event in a 16 MiB append,
 because an event of a hundred bytes takes three steps.
@@ -77,7 +77,7 @@ def looking_within(body: bytes, count: int, *, is_json: bool) -> Generator[None,
     if not is_json:
         return count if count <= len(body) else PAST
     try:
-        cut = yield from json_mode.cutting(body, count, MOST_STEPS)
+        cut = yield from json_mode.find_message_end(body, count, MOST_STEPS)
     except json_mode.TooFar:
         return TOO_FAR
     return PAST if cut is None else cut

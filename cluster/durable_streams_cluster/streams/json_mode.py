@@ -39,7 +39,7 @@ _STRING = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?'
 _BESIDE = rb'[^"\[\]{},]*+(?:%b[^"\[\]{},]*+)*+' % _STRING
 _WITHIN = rb'[^"\[\]{}]*+(?:%b[^"\[\]{}]*+)*+' % _STRING
 _FLAT = rb"[\[{]%b[\]}]" % _WITHIN
-_NEXT_BESIDE = re.compile(rb"%b(?:%b%b)?(?:(,)|([\[{])|([\]}])|\Z)" % (_BESIDE, _FLAT, _BESIDE), re.DOTALL)
+_NEXT_TOP_LEVEL = re.compile(rb"%b(?:%b%b)?(?:(,)|([\[{])|([\]}])|\Z)" % (_BESIDE, _FLAT, _BESIDE), re.DOTALL)
 """At the top level: matches through the next comma between messages, or the next bracket or brace."""
 _NEXT_WITHIN = re.compile(rb"%b(?:%b%b){0,8}(?:([\[{])|([\]}])|\Z)" % (_WITHIN, _FLAT, _WITHIN), re.DOTALL)
 """Inside a message: matches through the next bracket or brace."""
@@ -91,7 +91,7 @@ def in_one_go(steps: Generator[None, None, T]) -> T:
             return found
 
 
-def cutting(stored: bytes, count: int, most_steps: int) -> Generator[None, None, int | None]:
+def find_message_end(stored: bytes, count: int, most_steps: int) -> Generator[None, None, int | None]:
     """Return the size in bytes of a record's first ``count`` messages, or None if it has fewer.
 
     Each message takes one step, plus about one for each object or array in it that has nested ones. The generator
@@ -114,7 +114,7 @@ def cutting(stored: bytes, count: int, most_steps: int) -> Generator[None, None,
             assert found is not None, "the pattern matches any input"
             depth += (0, 1, -1)[found.lastindex or 0]
         else:
-            found = _NEXT_BESIDE.match(stored, at)
+            found = _NEXT_TOP_LEVEL.match(stored, at)
             assert found is not None, "the pattern matches any input"
             if found.lastindex == 1:
                 seen += 1

@@ -23,7 +23,7 @@ from durable_streams_cluster.service import local, prefix_rewriter, scan
 from durable_streams_cluster.storage.kv import Family
 from durable_streams_cluster.streams import retention
 from durable_streams_cluster.streams.commands import Append, Delete, Fork
-from durable_streams_cluster.streams.compaction import KEEPS_DELETIONS_MS
+from durable_streams_cluster.streams.compaction import TOMBSTONE_RETENTION_MS
 from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended
@@ -156,7 +156,7 @@ def test_a_deletion_is_forgotten_after_a_day() -> None:
         await compact(world)
         await fill(world)
         assert b'"gone"' in await content(world, PATH), "a reader may still resume from before the deletion"
-        await compact(world, KEEPS_DELETIONS_MS / 1000)
+        await compact(world, TOMBSTONE_RETENTION_MS / 1000)
         assert b'"gone"' not in await content(world, PATH)
         begins = (await world.streams.head(PATH)).first_offset  # type: ignore[union-attr]
         assert await world.streams.read(PATH, offsets[0]) == OffsetGone(begins)
@@ -178,7 +178,7 @@ def test_rows_that_come_and_go_leave_nothing_behind(first_operation: str) -> Non
                 await write(world, change("insert", "t", f"{day} {number}", {"x": "x" * 50}))
                 await write(world, change("delete", "t", f"{day} {number}"))
             await fill(world, 5)
-            await compact(world, KEEPS_DELETIONS_MS / 1000 + 100)
+            await compact(world, TOMBSTONE_RETENTION_MS / 1000 + 100)
             left.append((await content(world, PATH)).count(b'"delete"'))
         assert max(left) <= 80, "at most two days of deletions are kept"
         assert len((await read(world))[0]) == 5
