@@ -12,10 +12,33 @@ from typing import Any
 import pytest
 
 import durable_streams_client as sdk
-from durable_streams_client import sync, testing, tokens
+from durable_streams_client import admin, ai, state, sync, testing, tokens, yjs
+from durable_streams_client.admin.client import Copied
+from durable_streams_client.state import sync as state_sync
+from durable_streams_client.state.rows import Watch
 from durable_streams_client.subscriptions import webhooks
 
 OPTIONAL_DEPENDENCIES = ("httpx", "cryptography", "pycrdt", "pydantic", "msgspec", "starlette", "pytest")
+PUBLIC_MODULES = (sdk, sync, webhooks, admin, ai, state, state_sync, yjs)
+UNEXPORTED_RESULT_TYPES = (Copied, Watch)
+CONSTRUCTED_BY_USERS = (
+    sdk.Client,
+    sync.Client,
+    sdk.FileOffsetStore,
+    webhooks.WebhookReceiver,
+    admin.Admin,
+    ai.ChatSessions,
+    ai.DurableTransport,
+    ai.FileResumeStore,
+    ai.ReadProxy,
+    ai.UIMessageStreams,
+    state.Collection,
+    state.MaterializedState,
+    state.StreamDB,
+    state_sync.StreamDB,
+    yjs.YjsDocument,
+    yjs.YjsProvider,
+)
 BLOCKING_CLASSES = [name for name in sync.__all__ if getattr(sync, name).__module__ == sync.__name__]
 ASYNC_ONLY = (sdk.Worker.run, sdk.Follower.save, sdk.Stream.known_type)
 """Methods of the asyncio API that have no blocking counterpart."""
@@ -26,12 +49,12 @@ def public_methods(cls: type) -> dict[str, Callable[..., Any]]:
 
 
 def public_functions() -> list[Callable[..., Any]]:
-    exported = [getattr(module, name) for module in (sdk, sync, webhooks) for name in module.__all__]
+    exported = [getattr(module, name) for module in PUBLIC_MODULES for name in module.__all__]
     classes = [value for value in exported if inspect.isclass(value) and not issubclass(value, Exception)]
-    constructed_by_users = (sdk.Client, sync.Client, sdk.FileOffsetStore, webhooks.WebhookReceiver)
     return [
-        *(method for cls in classes for method in public_methods(cls).values()),
-        *(vars(cls)["__init__"] for cls in constructed_by_users),
+        *(value for value in exported if inspect.isfunction(value)),
+        *(method for cls in (*classes, *UNEXPORTED_RESULT_TYPES) for method in public_methods(cls).values()),
+        *(vars(cls)["__init__"] for cls in CONSTRUCTED_BY_USERS),
         tokens.mint,
         tokens.signing_key,
         testing.running_node,
@@ -63,7 +86,7 @@ def test_public_function_is_typed_and_documented(function: Callable[..., Any]) -
                 assert unit in arguments[parameter.name]
     if inspect.signature(function).return_annotation is not None:
         assert re.search(r"^(Returns|Yields):$", docstring, re.MULTILINE)
-    if "timeout_s" in arguments:
+    if "timeout_s" in arguments and function is not admin.Admin.__init__:
         assert docstring_section(function, "Raises"), "a request must document its errors"
 
 
@@ -79,6 +102,15 @@ def test_blocking_api_mirrors_asyncio_api(class_name: str) -> None:
     for name, method in blocking.items():
         assert parameters(method) == parameters(asynchronous[name]), name
         assert inspect.getdoc(method) == inspect.getdoc(asynchronous[name]), name
+
+
+@pytest.mark.parametrize("class_name", state_sync.__all__)
+def test_blocking_state_api_is_subset_of_asyncio_api(class_name: str) -> None:
+    asynchronous = public_methods(getattr(state, class_name))
+    for name, method in public_methods(getattr(state_sync, class_name)).items():
+        counterpart = asynchronous["aclose" if name == "close" else name]
+        assert list(map(str, parameters(method))) == list(map(str, parameters(counterpart))), name
+        assert inspect.getdoc(method) == inspect.getdoc(counterpart), name
 
 
 def test_every_exception_is_exported() -> None:

@@ -1,11 +1,14 @@
-"""Answers of models that survive a refresh: written by a backend in Python, read by any page, for as long as it takes.
+"""Resumable model responses: a Python backend writes them to streams, and browsers read them across reloads.
 
-``UIMessageStreams`` is for pages with Vercel's AI SDK (``useChat``), ``ChatSessions`` for those with TanStack AI. Each
-takes whatever yields the answer: chunks of the UI's own protocol, as libraries for agents make them, or what the client
-of a model says, by way of ``ui_message_chunks`` and ``ag_ui_events``. ``ReadProxy`` lets pages read through the
-application; ``DurableTransport`` has the clients of OpenAI, Anthropic and others go through the durable proxy.
+``UIMessageStreams`` serves frontends that use Vercel's AI SDK (``useChat``), and ``ChatSessions`` serves those that use
+TanStack AI. Both accept an async iterable of chunks in the frontend's protocol, which agent frameworks produce
+directly. ``ui_message_chunks`` and ``ag_ui_events`` convert the events of the OpenAI and Anthropic clients to these
+chunks.
 
-It takes the extra ``[ai]``.
+``ReadProxy`` lets browsers read streams through the application. ``DurableTransport`` sends the requests of a model
+provider's client through the durable proxy.
+
+Requires the ``[ai]`` extra.
 """
 
 from durable_streams_client.ai.httpx_transport import DurableTransport, FileResumeStore, ResumeStore

@@ -1,4 +1,4 @@
-"""Whatever yields an answer, as messages of a JSON stream. Pure."""
+"""Conversion of a response source to the messages of a JSON stream, without I/O."""
 
 import json
 from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping
@@ -9,15 +9,16 @@ JSON_TYPE = "application/json"
 
 
 async def chunks_of(source: AsyncIterable[Any]) -> AsyncIterator[Chunk]:
-    """The chunks of an answer, one by one.
+    """Normalize the items of a response source to one mapping per chunk.
 
     Args:
-        source: yields mappings, or models of pydantic, whose fields are named as JSON has them, and those that are None
-            left out; or ``str`` and ``bytes`` of server-sent events, cut anywhere, whose ``[DONE]`` is left out.
+        source: An async iterable of mappings, pydantic models, or server-sent events. Models are serialized by alias,
+            without fields that are None. Server-sent events are ``str`` or ``bytes`` and may be split at any position;
+            the ``[DONE]`` marker is dropped.
 
     Raises:
-        TypeError: it yields something else.
-        ValueError: an event is no JSON object.
+        TypeError: The source yielded an item of another type.
+        ValueError: The data of a server-sent event is not a JSON object.
     """
     events = _Events()
     async for item in source:
@@ -29,20 +30,20 @@ async def chunks_of(source: AsyncIterable[Any]) -> AsyncIterator[Chunk]:
         elif hasattr(item, "model_dump"):
             yield item.model_dump(mode="json", by_alias=True, exclude_none=True)
         else:
-            raise TypeError(f"a chunk is a mapping, a pydantic model or text of events, not {type(item).__name__}")
+            raise TypeError(f"a chunk must be a mapping, a pydantic model or SSE text, not {type(item).__name__}")
     for chunk in events.take("\n\n"):
         yield chunk
 
 
 class _Events:
-    """Text of server-sent events, of which only the data counts."""
+    """An incremental parser of server-sent events that ignores every field except ``data``."""
 
     def __init__(self) -> None:
         self._rest = b""
         self._data: list[bytes] = []
 
     def take(self, text: str | bytes) -> Iterator[Chunk]:
-        """The events that are whole by now."""
+        """Consume more input and yield the events that it completes."""
         *lines, self._rest = (self._rest + (text.encode() if isinstance(text, str) else text)).split(b"\n")
         for line in lines:
             if line.startswith(b"data:"):
@@ -56,5 +57,5 @@ class _Events:
 def _object(data: bytes) -> Chunk:
     found = json.loads(data)
     if not isinstance(found, dict):
-        raise ValueError(f"an event has {type(found).__name__} for data, and not an object")  # noqa: TRY004  # of JSON
+        raise ValueError(f"SSE data must be a JSON object, not {type(found).__name__}")  # noqa: TRY004  # Invalid JSON.
     return found

@@ -1,16 +1,4 @@
-"""Clients on httpx or httpx2, made durable: what they ask goes through the proxy of a node or gateway.
-
-::
-
-    http = httpx2.AsyncClient(transport=DurableTransport("http://127.0.0.1:4437/v1/proxy", secret))
-    client = openai.AsyncOpenAI(http_client=http)
-
-OpenAI's and Anthropic's packages were on httpx, and are on httpx2 now; each takes nothing of the other.
-
-A connection that breaks is no end of an answer: it is read on from where it was. With a name, given as the header
-``Durable-Request``, a request that is made again, after a restart say, gets the answer to the first one, and the model
-is not asked twice.
-"""
+"""A transport for httpx and httpx2 that sends requests through the durable proxy of a node or gateway."""
 
 import asyncio
 import importlib
@@ -26,49 +14,84 @@ if TYPE_CHECKING:
         async def handle_async_request(self, request: Any) -> Any: ...
 
 else:
-    _Transport = object  # Either library refuses what is of the other.
+    _Transport = object  # Each library rejects the other's objects, so neither can be the base class at run time.
 
 REQUEST_NAME = "durable-request"
 SILENCE_S = 90.0
-"""Of whoever reads an answer: a long-poll ends sooner."""
+"""The timeout for reading a recorded response. It exceeds the server's long-poll timeout."""
 ANSWER_S = 630.0
-"""So long an answer may take to begin, if whoever asks does not say it: a little longer than a proxy waits."""
+"""The default wait for response headers. It slightly exceeds the proxy's own upstream timeout."""
 WAIT_S = 0.5
-"""Before reading on after a failure."""
+"""The delay before a failed read is retried."""
 TOO_MANY = 429
 GONE = (401, 403, 404, 410)
-"""The URL of an answer holds no longer, or the answer is there no more."""
+"""Statuses that mean that a response's signed URL is no longer valid, or that the response was deleted."""
 PATIENCE = 60
-"""Failures in a row."""
+"""The number of consecutive failed reads after which the response is abandoned."""
 
 
 class ResumeStore(Protocol):
-    """Keeps where answers are, by the names of their requests."""
+    """Storage for the URLs of recorded responses, keyed by the ``Durable-Request`` header."""
 
     async def load(self, name: str) -> str | None:
-        """The URL that was saved; None: there is none."""
+        """Look up the response URL of an earlier request.
+
+        Args:
+            name: The request's ``Durable-Request`` header.
+
+        Returns:
+            The saved URL, or None if there is none.
+        """
         ...
 
     async def save(self, name: str, url: str) -> None:
-        """Keep it for a day, or as long as the proxy keeps answers."""
+        """Save a response URL. Keep it for as long as the proxy retains responses (one day by default).
+
+        Args:
+            name: The request's ``Durable-Request`` header.
+            url: The signed URL of the recorded response.
+        """
         ...
 
 
 class FileResumeStore:
-    """In a folder, a file for each."""
+    """A ``ResumeStore`` that keeps one file per request, so that it survives restarts."""
 
     def __init__(self, folder: str | Path) -> None:
+        """Create a store without accessing the file system.
+
+        Args:
+            folder: An existing directory for the files. They are never deleted automatically.
+        """
         self._folder = Path(folder)
 
     async def load(self, name: str) -> str | None:
-        """See ``ResumeStore``."""
+        """Look up the response URL of an earlier request.
+
+        Args:
+            name: The request's ``Durable-Request`` header.
+
+        Returns:
+            The saved URL, or None if there is none.
+
+        Raises:
+            OSError: The file exists but cannot be read.
+        """
         try:
             return await asyncio.to_thread(self._file(name).read_text)
         except FileNotFoundError:
             return None
 
     async def save(self, name: str, url: str) -> None:
-        """See ``ResumeStore``. Raises OSError."""
+        """Save a response URL, replacing any earlier one with the same name.
+
+        Args:
+            name: The request's ``Durable-Request`` header.
+            url: The signed URL of the recorded response.
+
+        Raises:
+            OSError: The file cannot be written.
+        """
         await asyncio.to_thread(self._file(name).write_text, url)
 
     def _file(self, name: str) -> Path:
@@ -76,22 +99,35 @@ class FileResumeStore:
 
 
 class MemoryResumeStore:
-    """For as long as this object."""
+    """A ``ResumeStore`` that keeps URLs in memory."""
 
     def __init__(self) -> None:
         self._urls: dict[str, str] = {}
 
     async def load(self, name: str) -> str | None:
-        """See ``ResumeStore``."""
+        """Return the saved URL, or None if there is none."""
         return self._urls.get(name)
 
     async def save(self, name: str, url: str) -> None:
-        """See ``ResumeStore``."""
+        """Save a response URL, replacing any earlier one with the same name."""
         self._urls[name] = url
 
 
 class DurableTransport(_Transport):
-    """See the module."""
+    """An httpx or httpx2 transport whose responses survive broken connections and restarts.
+
+    ::
+
+        http = httpx2.AsyncClient(transport=DurableTransport("http://127.0.0.1:4437/v1/proxy", secret))
+        client = openai.AsyncOpenAI(http_client=http)
+
+    The proxy records each response in a stream. If the connection breaks, the transport resumes from the last offset.
+    If a request has a ``Durable-Request`` header, a later request with the same value (after a restart, for example)
+    receives the recorded response, and the model is not called again.
+
+    The OpenAI and Anthropic packages have moved from httpx to httpx2, and neither library accepts the other's objects.
+    This transport works with both.
+    """
 
     def __init__(
         self,
@@ -101,13 +137,14 @@ class DurableTransport(_Transport):
         store: ResumeStore | None = None,
         transport: "httpx.AsyncBaseTransport | httpx2.AsyncBaseTransport | None" = None,
     ) -> None:
-        """Which proxy.
+        """Configure the transport. Connections are opened on first use.
 
         Args:
-            proxy: its URL, ``http://HOST:PORT/v1/proxy``.
-            secret: one of its ``proxy.secret``.
-            store: where answers are; None: kept in memory.
-            transport: to the proxy, of the library that this one is used with; None: its own.
+            proxy: The URL of the proxy, ``http://HOST:PORT/v1/proxy``.
+            secret: One of the values of the server's ``proxy.secret`` setting.
+            store: The storage for the response URLs of named requests. Defaults to an in-memory store.
+            transport: The transport for connections to the proxy, from the same library as the client that uses this
+                transport. Defaults to that library's standard transport.
         """
         self._proxy = proxy
         self._secret = secret
@@ -122,7 +159,21 @@ class DurableTransport(_Transport):
         await self.aclose()
 
     async def handle_async_request(self, request: Any) -> Any:
-        """See httpx."""
+        """Send a request through the proxy. The httpx or httpx2 client calls this method.
+
+        Args:
+            request: The ``httpx.Request`` or ``httpx2.Request`` for the upstream server.
+
+        Returns:
+            A response of the same library. On success, its status is 200, its body streams from the recording, and its
+            ``Durable-Location`` header is the recording's signed URL. Reading the body raises ``ReadError`` if it
+            cannot be resumed, or ``RemoteProtocolError`` if the upstream response ended prematurely. On failure, it has
+            the status and body of the upstream server or the proxy.
+
+        Raises:
+            httpx.TransportError: The proxy is unreachable, or it could not report whether a named request already has a
+                response. An httpx2 client raises the httpx2 equivalent.
+        """
         http = importlib.import_module(type(request).__module__.partition(".")[0])
         if self._client is None:
             self._client = http.AsyncClient(
@@ -147,7 +198,7 @@ class DurableTransport(_Transport):
             self._proxy, headers=headers, content=await request.aread(), timeout=http.Timeout(10.0, read=read_s)
         )
         if made.status_code != 201:
-            # What the server that was to be asked said, or the proxy in its place.
+            # Return the upstream server's error, or the proxy's own if there was no upstream response.
             status = int(made.headers.get("upstream-status", made.status_code))
             kind = made.headers.get("upstream-content-type", made.headers.get("content-type", "text/plain"))
             return http.Response(status, headers={"content-type": kind}, content=made.content, request=request)
@@ -157,14 +208,16 @@ class DurableTransport(_Transport):
         return self._response(http, url, made.headers["upstream-content-type"], request)
 
     async def aclose(self) -> None:
-        """See httpx."""
+        """Close all connections to the proxy."""
         if self._client is not None:
             await self._client.aclose()
 
     async def _kept(self, http: Any, url: str) -> str | None:
-        """The content type of the answer of before; None: it is gone, or did not come to its end.
+        """Return the content type of a recorded response, or None if it is gone or ended prematurely.
 
-        Raises httpx.TransportError: nobody can say. To ask the model once more would be paid for once more.
+        Raises:
+            httpx.TransportError: The state of the response is unknown. The request must not be repeated in this case,
+                because the model provider would charge for it again.
         """
         head = await self._client.get(http.URL(url).copy_merge_params({"offset": "now"}))
         if head.status_code == 200:
@@ -172,14 +225,14 @@ class DurableTransport(_Transport):
             return head.headers["upstream-content-type"] if is_whole else None
         if head.status_code in GONE:
             return None
-        raise http.ReadError(f"whether there is an answer already cannot be said now: {head.status_code}")
+        raise http.ReadError(f"cannot check for a recorded response: the proxy returned HTTP {head.status_code}")
 
     def _response(self, http: Any, url: str, content_type: str, request: Any) -> Any:
         headers = {"content-type": content_type, "durable-location": url}
         return http.Response(200, headers=headers, content=self._body(http, url), request=request)
 
     async def _body(self, http: Any, url: str) -> AsyncIterator[bytes]:
-        """An answer from its start, whatever breaks in between."""
+        """Yield a recorded response body from its start, resuming after failed reads."""
         offset, failures = "-1", 0
         more: dict[str, str] = {}
         while True:
@@ -192,7 +245,7 @@ class DurableTransport(_Transport):
                 status = error.response.status_code if isinstance(error, http.HTTPStatusError) else 500
                 given_up = status < 500 and status != TOO_MANY
                 if given_up or failures == PATIENCE:
-                    raise http.ReadError(f"the answer cannot be read on: {error}") from error
+                    raise http.ReadError(f"failed to resume the response: {error}") from error
                 await asyncio.sleep(WAIT_S)
                 continue
             failures, offset = 0, read.headers["stream-next-offset"]
@@ -201,7 +254,7 @@ class DurableTransport(_Transport):
             if "stream-closed" in read.headers:
                 outcome = read.headers.get("upstream-outcome", "complete")
                 if outcome != "complete":
-                    raise http.RemoteProtocolError(f"the answer is not whole: {outcome}")
+                    raise http.RemoteProtocolError(f"upstream response is incomplete: {outcome}")
                 return
             if "stream-up-to-date" in read.headers:
                 more = {"live": "long-poll"}

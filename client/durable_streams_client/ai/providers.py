@@ -1,8 +1,8 @@
-"""What the clients of OpenAI and Anthropic yield, as chunks of the protocols that pages speak.
+"""Conversion of OpenAI and Anthropic streaming events to the chunks of frontend protocols.
 
-``chat.completions.create(stream=True)`` and ``responses.create(stream=True)`` of the one,
-``messages.create(stream=True)`` and ``messages.stream(...)`` of the other. Text, reasoning and calls of tools are taken
-over, all else is left out.
+The supported sources are OpenAI's ``chat.completions.create(stream=True)`` and ``responses.create(stream=True)``, and
+Anthropic's ``messages.create(stream=True)`` and ``messages.stream(...)``. Text, reasoning and tool calls are converted.
+All other events are dropped.
 """
 
 import json
@@ -32,17 +32,17 @@ _REASONS: Mapping[str, str] = {
 
 
 class _Piece(NamedTuple):
-    """A part of a block; of another block than the one before, if the name is another one."""
+    """A fragment of a content block. A change of ``block`` starts a new block."""
 
     kind: Kind
     block: str
     text: str
     tool: str = ""
-    """What is called."""
+    """The name of the tool, for a tool call."""
 
 
 class _Block(NamedTuple):
-    """A block begins (``text`` is None), has more text, or ends, with all of it."""
+    """The start of a content block (``text`` is None), a fragment of its text, or its end with the full text."""
 
     kind: Kind
     name: str
@@ -52,15 +52,15 @@ class _Block(NamedTuple):
 
 
 class _Events:
-    """Reads one answer."""
+    """A stateful parser for the provider events of one response."""
 
     def __init__(self) -> None:
         self._tools: dict[object, tuple[str, str]] = {}
-        """Calls by the place by which later events name them: the id, and what is called."""
+        """The ID and tool name of each tool call, keyed by the index or item ID that later events refer to."""
         self.reason = "other"
 
     def read(self, event: Any) -> Iterator[_Piece]:
-        """The pieces of one event."""
+        """Yield the deltas of one provider event."""
         if hasattr(event, "choices"):
             for choice in event.choices[:1]:
                 self.reason = _REASONS.get(choice.finish_reason, self.reason)
@@ -75,21 +75,22 @@ class _Events:
             yield from self._message(kind, event)
 
     def _completion(self, delta: Any) -> Iterator[_Piece]:
-        """OpenAI's chat completions, and those who speak like it."""
+        """Parse a delta of OpenAI's Chat Completions API or a compatible API."""
         if thought := getattr(delta, "reasoning_content", None):
             yield _Piece("reasoning", "reasoning", thought)
         if delta.content:
             yield _Piece("text", "text", delta.content)
         for call in delta.tool_calls or ():
             known = self._tools.get(call.index)
-            # Some servers say the id again with each piece, and some another one; the name comes with the first.
+            # Some servers repeat the call ID in each delta, and others send a different one each time. Only the first
+            # delta of a call has the tool name.
             if known is None or (call.function.name and call.id not in (None, "", known[0])):
                 self._tools[call.index] = call.id or f"call-{call.index}", call.function.name or ""
             name, tool = self._tools[call.index]
             yield _Piece("tool", name, call.function.arguments or "", tool)
 
     def _response(self, kind: str, event: Any) -> Iterator[_Piece]:
-        """OpenAI's responses."""
+        """Parse an event of OpenAI's Responses API."""
         match kind:
             case "response.output_text.delta" | "response.refusal.delta":
                 yield _Piece("text", event.item_id, event.delta)
@@ -109,7 +110,7 @@ class _Events:
                 pass
 
     def _message(self, kind: str, event: Any) -> Iterator[_Piece]:
-        """Anthropic's messages."""
+        """Parse an event of Anthropic's Messages API."""
         match kind:
             case "content_block_start" if event.content_block.type in ("tool_use", "server_tool_use"):
                 block = event.content_block
@@ -133,7 +134,7 @@ class _Events:
 
 
 async def _blocks(source: AsyncIterable[Any], events: _Events) -> AsyncIterator[_Block]:
-    """One block after the other, each from its beginning to its end."""
+    """Group deltas into consecutive blocks, and yield the start, fragments and end of each block."""
     last: _Piece | None = None
     text = ""
     async for event in source:
@@ -151,7 +152,18 @@ async def _blocks(source: AsyncIterable[Any], events: _Events) -> AsyncIterator[
 
 
 async def ui_message_chunks(source: AsyncIterable[Any], message_id: str | None = None) -> AsyncIterator[Chunk]:
-    """An answer for Vercel's AI SDK, for ``UIMessageStreams``. Raises ModelError."""
+    """Convert provider events to the UI message chunks of Vercel's AI SDK, for ``UIMessageStreams``.
+
+    Args:
+        source: A streaming response of the OpenAI or Anthropic client.
+        message_id: The ID of the assistant message. Defaults to a random ID.
+
+    Yields:
+        The chunks of one message, from ``start`` to ``finish``.
+
+    Raises:
+        ModelError: The provider reported an error in its response stream.
+    """
     events = _Events()
     yield {"type": "start", "messageId": message_id or uuid4().hex}
     yield {"type": "start-step"}
@@ -177,11 +189,23 @@ def _tool_input(block: _Block) -> Chunk:
     try:
         return {"type": "tool-input-available", **call, "input": json.loads(block.text or "{}")}
     except ValueError as error:
-        return {"type": "tool-input-error", **call, "input": block.text, "errorText": f"the input is no JSON: {error}"}
+        return {"type": "tool-input-error", **call, "input": block.text, "errorText": f"invalid JSON input: {error}"}
 
 
 async def ag_ui_events(source: AsyncIterable[Any], thread_id: str, run_id: str | None = None) -> AsyncIterator[Chunk]:
-    """An answer as events of AG-UI, which TanStack AI speaks, for ``ChatSessions``. Raises ModelError."""
+    """Convert provider events to the AG-UI events that TanStack AI uses, for ``ChatSessions``.
+
+    Args:
+        source: A streaming response of the OpenAI or Anthropic client.
+        thread_id: The AG-UI thread ID, usually the chat ID.
+        run_id: The AG-UI run ID. Defaults to a random ID.
+
+    Yields:
+        The events of one run, from ``RUN_STARTED`` to ``RUN_FINISHED``.
+
+    Raises:
+        ModelError: The provider reported an error in its response stream.
+    """
     run = {"threadId": thread_id, "runId": run_id or uuid4().hex}
     message = uuid4().hex
     events = _Events()

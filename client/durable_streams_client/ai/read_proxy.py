@@ -1,4 +1,4 @@
-"""Reading through the application, for pages that cannot reach the cluster, or may not read everything."""
+"""A read-only reverse proxy for browsers that cannot reach the cluster or may read only some streams."""
 
 import contextlib
 import inspect
@@ -18,11 +18,11 @@ PASSED = ("offset", "live", "cursor")
 KEPT_HERE = frozenset(("connection", "content-encoding", "content-length", "date", "keep-alive", "transfer-encoding"))
 END, DATA = b"\n\n", b"event: data\n"
 SILENCE_S = 90.0
-"""Longer than a live read says nothing."""
+"""The read timeout. It exceeds the longest time that a live read can be idle."""
 
 
 class ReadProxy:
-    """An ASGI application that reads streams for whoever may.
+    """An ASGI application that forwards authorized stream reads to the cluster.
 
     ::
 
@@ -31,7 +31,8 @@ class ReadProxy:
         async def allow(request: Request, path: str) -> bool:
             return path.startswith(f"chats/{request.session['chat']}/")
 
-    ``GET /streams/PATH`` is answered as the cluster answers ``GET /v1/stream/PATH``, live reads as they come.
+    ``GET /streams/PATH`` returns the cluster's response to ``GET /v1/stream/PATH``. SSE events are forwarded as they
+    arrive.
     """
 
     def __init__(
@@ -42,16 +43,17 @@ class ReadProxy:
         headers: Mapping[str, str] | None = None,
         tls: Tls | None = None,
     ) -> None:
-        """Where to read.
+        """Configure the proxy. Connections are opened on first use.
 
         Args:
-            urls: of nodes or gateways, ``http://HOST:PORT``; when one does not answer, the next one is asked.
-            allow: whether this request may read the stream at this path.
-            headers: of the requests to it, such as ``Authorization``.
-            tls: whom to believe, and what to show; None: this machine knows whom to believe.
+            urls: The ``http://HOST:PORT`` of one or more nodes or gateways. If one is unreachable, the next is tried.
+            allow: A function or coroutine function that receives the request and the stream path, and returns whether
+                the read is authorized. Unauthorized requests get 403.
+            headers: Extra headers for every request to the cluster, such as ``Authorization``.
+            tls: The CA and client certificate. If None, ``https://`` URLs use the system's CAs.
 
         Raises:
-            OSError: a file of ``tls`` cannot be read.
+            OSError: A TLS file cannot be read.
         """
         self._urls = [each.rstrip("/") for each in ([urls] if isinstance(urls, str) else urls)]
         self._allow = allow
@@ -66,21 +68,21 @@ class ReadProxy:
         await (await self._answer(Request(scope, receive)))(scope, receive, send)
 
     async def aclose(self) -> None:
-        """End all connections to the cluster."""
+        """Close all connections to the cluster."""
         if self._client is not None:
             await self._client.aclose()
             self._client = None
 
     async def _answer(self, request: Request) -> Response:
         if request.method not in ("GET", "HEAD"):
-            return PlainTextResponse("here streams are only read", 405, {"Allow": "GET, HEAD"})
+            return PlainTextResponse("this endpoint is read-only: use GET or HEAD", 405, {"Allow": "GET, HEAD"})
         root: str = request.scope.get("root_path", "")
         path = request.scope["path"].removeprefix(root).lstrip("/")
         if not {"", ".", ".."}.isdisjoint(path.split("/")):
-            return PlainTextResponse("no stream has such a path", 404)  # It could lead past what is allowed.
+            return PlainTextResponse("invalid stream path", 404)  # Such a path could bypass the authorization check.
         allowed = self._allow(request, path)
         if not (await allowed if inspect.isawaitable(allowed) else allowed):
-            return PlainTextResponse("this stream is not for you", 403)
+            return PlainTextResponse("not authorized to read this stream", 403)
         if self._client is None:
             self._client = httpx.AsyncClient(
                 verify=self._verify,
@@ -94,8 +96,8 @@ class ReadProxy:
         try:
             found = await self._ask(self._client, request.method, f"/v1/stream/{quote(path)}", params, headers)
         except httpx.TransportError as error:
-            return PlainTextResponse(f"the cluster does not answer: {error}", 503, {"Retry-After": "1"})
-        # Who may read it is decided here, so nobody in between keeps it.
+            return PlainTextResponse(f"the cluster is unreachable: {error}", 503, {"Retry-After": "1"})
+        # Every read must be authorized here, so intermediaries must not cache the response.
         passed = {name: value for name, value in found.headers.items() if name not in KEPT_HERE}
         passed |= {"cache-control": "no-store", "x-accel-buffering": "no"}
         if found.is_closed:
@@ -105,11 +107,15 @@ class ReadProxy:
     async def _ask(
         self, client: httpx.AsyncClient, method: str, path: str, params: Mapping[str, str], headers: Mapping[str, str]
     ) -> httpx.Response:
-        """One node after the other, beginning with the one that answered last.
+        """Try each node in order, starting with the one that responded last.
 
-        Of events the head is here, of all else the whole answer. Raises httpx.TransportError: none answers.
+        Returns:
+            The response. Its body has been read, unless it is an SSE stream.
+
+        Raises:
+            httpx.TransportError: No node responded.
         """
-        *others, last = self._urls  # As they are now: other requests change them meanwhile.
+        *others, last = self._urls  # Take a snapshot, because concurrent requests reorder the list.
         for url in others:
             with contextlib.suppress(httpx.TransportError):
                 return await self._ask_one(url, client, method, path, params, headers)
@@ -134,13 +140,15 @@ class ReadProxy:
 
 
 async def _events(found: httpx.Response) -> AsyncIterator[bytes]:
-    """Events as they come, data never without the offset that follows it.
+    """Forward SSE events, holding back each data event until the control event with its offset has arrived.
 
-    When the node dies, the answer ends as if its time were up: the page comes back with the last offset, and reads what
-    it was not given.
+    If the node fails, the response ends normally, as if its lifetime had expired. The browser then reconnects with the
+    last offset that it received, and reads the data that was held back.
     """
     held = bytearray()
-    begin = looked = 0  # Of the event that is not whole yet; and how far its end is not: one may come in many pieces.
+    # ``begin`` is the start of the incomplete event. Its terminator does not start before ``looked``, which avoids
+    # rescanning an event that arrives in many chunks.
+    begin = looked = 0
     try:
         async for piece in found.aiter_raw():
             held += piece

@@ -1,4 +1,4 @@
-"""For pages with TanStack AI and the connection of ``@durable-streams/tanstack-ai-transport``: one stream a chat."""
+"""Backend for TanStack AI with ``@durable-streams/tanstack-ai-transport``. Each chat is one stream."""
 
 import contextlib
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -23,7 +23,7 @@ ROLES = ("user", "assistant", "system", "tool")
 
 
 class ChatSessions(Writing):
-    """What a page with ``useChat`` of TanStack AI sends, as responses of Starlette or FastAPI.
+    """Starlette or FastAPI handlers for the requests of TanStack AI's ``useChat``.
 
     ::
 
@@ -31,10 +31,11 @@ class ChatSessions(Writing):
 
         @app.post("/api/chat")
         async def chat(id: str, body: dict) -> Response:
-            answer = ag_ui_events(await ask(body["messages"]), id)
-            return await sessions.durable_chat_session_response(id, body["messages"][-1:], answer)
+            events = ag_ui_events(await call_model(body["messages"]), id)
+            return await sessions.durable_chat_session_response(id, body["messages"][-1:], events)
 
-    Before the page opens, ``open`` has to be called: a stream that is not there ends the page's subscription for good.
+    Call ``open`` before the browser subscribes, because a missing stream ends its subscription permanently. Use the
+    instance as an async context manager for the lifetime of the application.
     """
 
     def __init__(
@@ -46,14 +47,16 @@ class ChatSessions(Writing):
         drain_s: float = DRAIN_S,
         describe: Callable[[Exception], str] = lambda _: FAILED,
     ) -> None:
-        """Where chats are kept.
+        """Configure how chats are stored.
 
         Args:
-            client: of the cluster.
-            prefix: of the streams' paths; the chat's id follows.
-            ttl_s: seconds after the last read or message at which a chat is gone; None: it stays.
-            drain_s: see ``Writing``.
-            describe: see ``Writing``.
+            client: The client for the cluster.
+            prefix: The path prefix. A chat's stream is ``PREFIX/CHAT_ID``.
+            ttl_s: The time after its last read or append at which a chat expires, in seconds. None means never.
+            drain_s: How long exiting the context waits for responses in flight, in seconds. Responses that are still
+                running are then stopped and marked as finished.
+            describe: A function that converts an exception to the error text for readers. The default returns a generic
+                message, because exceptions can contain secrets.
         """
         super().__init__(drain_s, describe)
         self._client = client
@@ -61,9 +64,20 @@ class ChatSessions(Writing):
         self._ttl_s = ttl_s
 
     async def open(self, chat: str) -> Stream:
-        """The stream of a chat, which is there afterwards."""
+        """Create a chat's stream if it does not exist.
+
+        Args:
+            chat: The chat ID.
+
+        Returns:
+            The chat's stream.
+
+        Raises:
+            ValueError: The chat ID is empty.
+            DurableStreamError: The stream could not be created.
+        """
         stream = self._stream(chat)
-        with contextlib.suppress(StreamExistsError):  # With another lifetime: somebody else made it.
+        with contextlib.suppress(StreamExistsError):  # Another client created it with a different TTL.
             await stream.create(ttl_s=self._ttl_s)
         return stream
 
@@ -75,17 +89,25 @@ class ChatSessions(Writing):
         *,
         mode: Literal["immediate", "await"] = "immediate",
     ) -> Response:
-        """Store what the page said, for all who look at the chat, and write the answer behind it.
+        """Append the user's messages to a chat, and write the model's response after them in the background.
 
         Args:
-            chat: its id.
-            new_messages: of the page; those that are in the stream already are not stored again.
-            source: events of AG-UI, see ``chunks.chunks_of``.
-            mode: ``await`` answers when the answer is written.
+            chat: The chat ID.
+            new_messages: The messages from the browser. Messages whose ID is already in the stream are skipped.
+            source: The response, as AG-UI events: mappings, pydantic models or SSE text. See ``ag_ui_events``.
+            mode: ``"immediate"`` returns as soon as the user's messages are committed. ``"await"`` returns after the
+                whole response has been written.
+
+        Returns:
+            An empty response, with status 202 in ``"immediate"`` mode and 200 in ``"await"`` mode.
+
+        Raises:
+            ValueError: The chat ID is empty.
+            DurableStreamError: The user's messages, or in ``"await"`` mode the response, could not be stored.
         """
         stream = await self.open(chat)
         now_ms = round(datetime.now(UTC).timestamp() * 1000)
-        # Who wants another answer sends the message again: its text would stand there twice.
+        # To regenerate a response, the browser resends the message. Storing it again would duplicate its text.
         new = await _unknown(stream, list(new_messages))
         said = [chunk for message in new for chunk in message_echo_chunks(message, now_ms)]
         since = await _appended(stream, said) if said else (await stream.head()).offset
@@ -96,7 +118,20 @@ class ChatSessions(Writing):
         return Response(None, 200, NO_STORE)
 
     async def stop_response(self, chat: str) -> Response:
-        """End what is being written, whichever process writes it; also where that was killed, and cannot say so."""
+        """Stop a chat's responses in flight, regardless of which process writes them.
+
+        This also marks runs as finished whose writer was killed before it could do so.
+
+        Args:
+            chat: The chat ID.
+
+        Returns:
+            An empty response with status 204, even if the chat does not exist.
+
+        Raises:
+            ValueError: The chat ID is empty.
+            DurableStreamError: The stop event could not be stored.
+        """
         stream, begun = self._stream(chat), _Begun()
         with contextlib.suppress(StreamNotFoundError):
             with contextlib.suppress(PermissionDeniedError):
@@ -107,7 +142,19 @@ class ChatSessions(Writing):
         return Response(None, 204, NO_STORE)
 
     async def materialize_snapshot(self, chat: str, offset: Offset = START) -> tuple[list[Message], Offset]:
-        """All messages of a chat, and the offset behind them: what a page begins with, and reads on from."""
+        """Read a chat and build its messages, for use as a browser's initial state. Creates a missing chat.
+
+        Args:
+            chat: The chat ID.
+            offset: The offset to read from. Defaults to the start of the stream.
+
+        Returns:
+            The messages, and the offset just after them, from which the browser continues reading.
+
+        Raises:
+            ValueError: The chat ID is empty.
+            DurableStreamError: The stream could not be created or read.
+        """
         messages: list[Message] = []
         async for page in _pages(await self.open(chat), offset):
             messages, offset = fold(messages, page.json()), page.next_offset
@@ -115,12 +162,12 @@ class ChatSessions(Writing):
 
     def _stream(self, chat: str) -> Stream:
         if not chat:
-            raise ValueError("a chat has an id")
+            raise ValueError("the chat ID must not be empty")
         return self._client.stream(f"{self._prefix}/{quote(chat, safe='')}", content_type=JSON_TYPE)
 
 
 async def _pages(stream: Stream, offset: Offset = START) -> AsyncIterator[Page]:
-    """What there is."""
+    """Yield the pages from ``offset`` up to the current tail."""
     while True:
         page = await stream.read(offset)
         yield page
@@ -130,7 +177,7 @@ async def _pages(stream: Stream, offset: Offset = START) -> AsyncIterator[Page]:
 
 
 async def _unknown(stream: Stream, messages: list[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Those that are not in a chat yet; all, where it may not be read."""
+    """Return the messages that are not in the stream yet, or all of them if the client may not read it."""
     ids = {each["id"]: dumped(each["id"]) for each in messages if isinstance(each.get("id"), str)}
     found = set[object]()
     with contextlib.suppress(PermissionDeniedError):
@@ -141,23 +188,26 @@ async def _unknown(stream: Stream, messages: list[Mapping[str, Any]]) -> list[Ma
 
 
 async def _appended(stream: Stream, chunks: Sequence[Chunk]) -> Offset:
-    """Append them, once each whatever fails in between; the offset behind them."""
+    """Append chunks exactly once, and return the offset just after them."""
     async with stream.producer() as producer:
         told = [await producer.append(chunk) for chunk in chunks]
     return told[-1].result().next_offset
 
 
 class _Begun:
-    """What has begun and not ended: pages would show it as going on for ever."""
+    """The runs, messages and tool calls that have started but not ended.
+
+    Unless their end events are written, browsers show them as in progress forever.
+    """
 
     def __init__(self) -> None:
         self._runs: dict[object, Chunk] = {}
         self.run: Chunk = {}
-        """The last one that began."""
+        """The IDs of the most recently started run."""
         self._parts: dict[tuple[str, object], Chunk] = {}
 
     def saw(self, chunk: Chunk) -> None:
-        """An event of AG-UI."""
+        """Update the state with an AG-UI event."""
         match chunk.get("type"):
             case "RUN_STARTED":
                 self.run = {key: chunk[key] for key in ("threadId", "runId") if key in chunk}
@@ -174,22 +224,22 @@ class _Begun:
                 pass
 
     def ends(self) -> list[Chunk]:
-        """Of messages and calls of tools."""
+        """Return the end events for the open messages and tool calls."""
         return list(self._parts.values())
 
     def runs(self) -> list[Chunk]:
-        """Of runs."""
+        """Return the ``RUN_FINISHED`` events for the open runs."""
         return [{"type": "RUN_FINISHED", "finishReason": "stop", **run} for run in self._runs.values()]
 
 
 class _Endings:
-    """See ``writing.Endings``."""
+    """The ``writer.Endings`` for AG-UI."""
 
     def __init__(self) -> None:
         self._begun = _Begun()
 
     def saw(self, chunk: Chunk) -> Chunk | None:
-        if chunk.get("type") == "RAW":  # What a graph of LangGraph says to itself: its prompts are in it.
+        if chunk.get("type") == "RAW":  # LangGraph's internal events, which contain prompts.
             return None
         self._begun.saw(chunk)
         return sanitize_chunk(chunk)
@@ -202,7 +252,7 @@ class _Endings:
 
 
 def message_echo_chunks(message: Mapping[str, Any], now_ms: int) -> list[Chunk]:
-    """A message of a page as events, so that all who look at the chat see it; only its text."""
+    """Convert a user's message to AG-UI events, so that every reader of the chat sees it. Only text is kept."""
     role = message.get("role")
     fields = {"messageId": message.get("id") or uuid4().hex, "model": "client", "timestamp": now_ms}
     text = "".join(_text(part) for part in message.get("parts") or () if part.get("type") == "text")
@@ -217,9 +267,10 @@ def _text(part: Mapping[str, Any]) -> str:
 
 
 def sanitize_chunk(chunk: Chunk) -> Chunk:
-    """Without what is not for pages, and what would make the stream grow by the square.
+    """Remove fields that browsers must not see, or that would make the stream grow quadratically.
 
-    Some models repeat the whole text with each token; and what an event was made of may hold the whole prompt.
+    ``rawEvent`` can contain the whole prompt, and some models repeat the entire text so far in ``content`` with each
+    token.
     """
     repeats = chunk.get("type") == "TEXT_MESSAGE_CONTENT" and "delta" in chunk
     out = ("rawEvent", "content") if repeats else ("rawEvent",)
@@ -227,7 +278,7 @@ def sanitize_chunk(chunk: Chunk) -> Chunk:
 
 
 def fold(messages: Sequence[Message], chunks: Iterable[Chunk]) -> list[Message]:
-    """What the messages of a chat are after these events: text, and calls of tools with what they were given."""
+    """Apply AG-UI events to a chat's messages and return the result. Text and tool calls are supported."""
     found = {message["id"]: {**message, "parts": [*message["parts"]]} for message in messages}
     newest = next(reversed(found), "")
     calls = _calls_of(found.values())
@@ -263,7 +314,7 @@ def fold(messages: Sequence[Message], chunks: Iterable[Chunk]) -> list[Message]:
 
 
 def _calls_of(messages: Iterable[Message]) -> dict[str, tuple[list[Chunk], int]]:
-    """Where the call of each tool is: what it is given comes in many small pieces."""
+    """Map each tool call ID to its list of parts and its index there, for appending argument fragments."""
     return {
         part["id"]: (message["parts"], place)
         for message in messages
@@ -273,7 +324,7 @@ def _calls_of(messages: Iterable[Message]) -> dict[str, tuple[list[Chunk], int]]
 
 
 def _with_parts(message: Mapping[str, Any]) -> Message:
-    """A message of a snapshot as pages have it. Those of AG-UI have text and calls of tools beside each other."""
+    """Convert a snapshot's message to TanStack's ``parts`` format. AG-UI has ``content`` and ``toolCalls``."""
     if message.get("parts") is not None:
         return {**message, "parts": [*message["parts"]]}
     rest = {key: value for key, value in message.items() if key not in ("content", "toolCalls")}

@@ -1,4 +1,4 @@
-"""For pages with Vercel's AI SDK and the transport of ``@durable-streams/aisdk-transport``: one stream an answer."""
+"""Backend for Vercel's AI SDK with ``@durable-streams/aisdk-transport``. Each response is one stream."""
 
 import asyncio
 import contextlib
@@ -19,13 +19,13 @@ from durable_streams_client.types import START, ListedStream, Offset
 NO_STORE = {"Cache-Control": "no-store"}
 DAY_S = 86_400
 AT_ONCE = 100
-"""Answers of a chat that may be under way; those before them are taken for complete."""
+"""The number of a chat's newest responses that a stop request checks. Older ones are assumed to be complete."""
 END_OF_TIME_MS = 1 << 46
-"""In Unix milliseconds."""
+"""A Unix time in the far future. Stream names count down from it."""
 
 
 class UIMessageStreams(Writing):
-    """The three routes that a page with ``useChat`` asks, as responses of Starlette or FastAPI.
+    """Starlette or FastAPI handlers for the three routes that the AI SDK's ``useChat`` calls.
 
     ::
 
@@ -33,7 +33,7 @@ class UIMessageStreams(Writing):
 
         @app.post("/api/chat")
         async def chat(body: dict) -> Response:
-            return await chats.ui_message_stream_response(body["id"], answer(body["messages"]))
+            return await chats.ui_message_stream_response(body["id"], generate(body["messages"]))
 
         @app.get("/api/chat/{chat}/stream")
         async def resume(chat: str) -> Response:
@@ -43,7 +43,8 @@ class UIMessageStreams(Writing):
         async def stop(chat: str) -> Response:
             return await chats.stop_response(chat)
 
-    Any process of the application answers any of them.
+    Any process of the application can serve any of these routes. Use the instance as an async context manager for the
+    lifetime of the application.
     """
 
     def __init__(
@@ -56,16 +57,18 @@ class UIMessageStreams(Writing):
         drain_s: float = DRAIN_S,
         describe: Callable[[Exception], str] = lambda _: FAILED,
     ) -> None:
-        """Where answers are kept, and read.
+        """Configure where responses are stored and read.
 
         Args:
-            client: of the cluster.
-            read_url: what pages read streams below, ``http://127.0.0.1:4437/v1/stream`` or where a ``ReadProxy`` is
-                mounted, such as ``/streams``.
-            prefix: of the streams' paths; the chat's id follows.
-            ttl_s: seconds after the last read at which an answer is gone.
-            drain_s: see ``Writing``.
-            describe: see ``Writing``.
+            client: The client for the cluster.
+            read_url: The base URL at which browsers read streams: ``http://127.0.0.1:4437/v1/stream``, or the mount
+                point of a ``ReadProxy``, such as ``/streams``.
+            prefix: The path prefix. A chat's streams are under ``PREFIX/CHAT_ID/``.
+            ttl_s: The time after its last read or append at which a response expires, in seconds.
+            drain_s: How long exiting the context waits for responses in flight, in seconds. Responses that are still
+                running then end with an ``abort`` chunk.
+            describe: A function that converts an exception to the error text for readers. The default returns a generic
+                message, because exceptions can contain secrets.
         """
         super().__init__(drain_s, describe)
         self._client = client
@@ -76,15 +79,24 @@ class UIMessageStreams(Writing):
     async def ui_message_stream_response(
         self, chat: str, source: AsyncIterable[Any], *, mode: Literal["immediate", "await"] = "immediate"
     ) -> Response:
-        """Write an answer, and tell the page where to read it.
+        """Write a model's response to a new stream in the background, and return the stream's URL to the browser.
 
         Args:
-            chat: its id, as the page sent it.
-            source: the chunks of the answer, see ``chunks.chunks_of``.
-            mode: ``await`` keeps the response open until the answer is written, where a process lives no longer than
-                its requests; the page reads meanwhile all the same.
+            chat: The chat ID that the browser sent.
+            source: The response, as UI message chunks: mappings, pydantic models or SSE text. See
+                ``ui_message_chunks``.
+            mode: ``"await"`` keeps the HTTP response open until the stream is complete. Use it on platforms that stop
+                the process when a request ends. The browser starts reading immediately in both modes.
+
+        Returns:
+            A response with the stream's URL in the ``Location`` header and in the JSON field ``streamUrl``. Its status
+            is 201 in ``"immediate"`` mode. In ``"await"`` mode, its status is 200 and it also has ``finalOffset``.
+
+        Raises:
+            ValueError: The chat ID is empty.
+            DurableStreamError: The stream could not be created.
         """
-        # The newest of a chat comes first in a list.
+        # Names decrease over time, so that a chat's newest response is listed first.
         name = f"{END_OF_TIME_MS - round(datetime.now(UTC).timestamp() * 1000):014d}-{secrets.token_hex(4)}"
         stream = self._client.stream(f"{self._below(chat)}{name}", content_type=JSON_TYPE)
         await stream.create(ttl_s=self._ttl_s)
@@ -96,31 +108,55 @@ class UIMessageStreams(Writing):
         return StreamingResponse(_told_later(url, written), 200, headers, JSON_TYPE)
 
     async def resume_response(self, chat: str) -> Response:
-        """Where the answer is that is being written, or 204."""
+        """Find the response that is being written, so that a reloaded page can resume it.
+
+        Args:
+            chat: The chat ID.
+
+        Returns:
+            Status 200 with the URL of the chat's newest stream, or 204 if that stream is closed or there is none.
+
+        Raises:
+            ValueError: The chat ID is empty.
+            DurableStreamError: The chat's streams could not be listed.
+        """
         newest = (await self._answers(chat, 1))[:1]
-        if not newest or newest[0].closed:  # One before it may be open for ever: who wrote it was killed.
+        if not newest or newest[0].closed:  # Ignore older streams: one whose writer was killed stays open forever.
             return Response(None, 204, NO_STORE)
         url = self._url(newest[0].path)
         return JSONResponse({"streamUrl": url}, 200, {**NO_STORE, "Location": url})
 
     async def stop_response(self, chat: str) -> Response:
-        """End what is being written, for all who read it, whichever process writes it: two tabs may have asked."""
+        """Stop a chat's responses in flight for all readers, regardless of which process writes them.
+
+        There can be several, because each browser tab can start one.
+
+        Args:
+            chat: The chat ID.
+
+        Returns:
+            An empty response with status 204.
+
+        Raises:
+            ValueError: The chat ID is empty.
+            DurableStreamError: The chat's streams could not be listed or closed.
+        """
         for each in await self._answers(chat, AT_ONCE):
             if each.closed:
                 continue
             stream = self._client.stream(each.path, content_type=JSON_TYPE)
-            with contextlib.suppress(StreamClosedError, StreamNotFoundError):  # It may just have ended by itself.
+            with contextlib.suppress(StreamClosedError, StreamNotFoundError):  # The response may have just finished.
                 await stream.append({"type": "abort"}, close=True)
         return Response(None, 204, NO_STORE)
 
     async def _answers(self, chat: str, count: int) -> list[ListedStream]:
-        """The newest ones, the last first."""
+        """Return a chat's ``count`` newest streams, newest first."""
         session = self._client.session
         return await session.transport.list_streams(self._below(chat), "", count, session.timeout())
 
     def _below(self, chat: str) -> str:
         if not chat:
-            raise ValueError("a chat has an id")
+            raise ValueError("the chat ID must not be empty")
         return f"{self._prefix}/{quote(chat, safe='')}/"
 
     def _url(self, path: str) -> str:
@@ -128,10 +164,10 @@ class UIMessageStreams(Writing):
 
 
 class _Endings:
-    """See ``writing.Endings``."""
+    """The ``writer.Endings`` for UI message chunks."""
 
     def saw(self, chunk: Chunk) -> Chunk | None:
-        # What pydantic-ai has for the `[DONE]` of a response: here the stream's end says it.
+        # pydantic-ai emits this chunk for the SSE marker `[DONE]`. Closing the stream serves that purpose here.
         return None if chunk.get("type") == "done" else chunk
 
     def failed(self, text: str) -> Sequence[Chunk]:
@@ -142,6 +178,6 @@ class _Endings:
 
 
 async def _told_later(url: str, written: "asyncio.Task[Offset]") -> AsyncIterator[bytes]:
-    yield b" "  # The head leaves with it.
+    yield b" "  # Flush the response headers.
     offset = await asyncio.shield(written)
     yield bytes(JSONResponse({"streamUrl": url, "finalOffset": offset}).body)

@@ -1,4 +1,4 @@
-"""Answers are written to their end, also when nobody waits for them: tasks that belong to the application."""
+"""Background tasks that write model responses to completion, even after the HTTP client has disconnected."""
 
 import asyncio
 import contextlib
@@ -18,43 +18,43 @@ log = logging.getLogger(__name__)
 
 COMPACT = (",", ":")
 AGAIN_S = 5.0
-"""Before the end of an answer is told again that could not be stored."""
+"""The delay before retrying a failed write of a response's final chunks."""
 DRAIN_S = 20.0
-FAILED = "The answer broke off. Please try again."
-"""What readers are told: an exception may say more than they should know."""
+FAILED = "The response was interrupted. Please try again."
+"""The default error text for readers. It is generic because an exception can contain secrets."""
 STOP = {"type": "CUSTOM", "name": "durable-streams.stop", "value": None}
-"""An event of AG-UI by which any process stops an answer in a stream that goes on."""
+"""The AG-UI event with which any process can stop a response without closing its stream."""
 STOP_NAME = b'"durable-streams.stop"'
-"""As it stands in a page; only a page that has it is looked at."""
+"""The encoded name of ``STOP``. Only pages that contain these bytes are parsed."""
 GONE = (StreamClosedError, StreamNotFoundError)
 
 
 class Endings(Protocol):
-    """How a protocol says that an answer did not come to its end."""
+    """The parts of writing a response that depend on the frontend protocol."""
 
     def saw(self, chunk: Chunk) -> Chunk | None:
-        """A chunk on its way, as it is to be stored; None: it is not for pages."""
+        """Return the chunk in the form to store, or None if browsers must not see it."""
         ...
 
     def failed(self, text: str) -> Sequence[Chunk]:
-        """What made it broke off."""
+        """Return the chunks that end a failed response, with ``text`` as the error message."""
         ...
 
     def stopped(self) -> Sequence[Chunk]:
-        """Somebody wanted no more of it."""
+        """Return the chunks that end a response that was stopped."""
         ...
 
 
 class Writing:
-    """The answers that a process writes. A context manager, for the life of the application."""
+    """The owner of a process's response tasks. Use it as a context manager for the application's lifetime."""
 
     def __init__(self, drain_s: float = DRAIN_S, describe: Callable[[Exception], str] = lambda _: FAILED) -> None:
-        """How it ends.
+        """Configure shutdown and error reporting.
 
         Args:
-            drain_s: so long (seconds) the end of the application waits for answers that are under way; then they are
-                stopped, and say so.
-            describe: what readers are told of an exception.
+            drain_s: How long exiting the context waits for responses in flight, in seconds. Responses that are still
+                running are then stopped, and their streams record that.
+            describe: A function that converts an exception to the error text for readers.
         """
         self._drain_s = drain_s
         self._describe = describe
@@ -75,13 +75,14 @@ class Writing:
     def _begin(
         self, stream: Stream, since: Offset, source: AsyncIterable[Any], endings: Endings, *, closes: bool
     ) -> "asyncio.Task[Offset]":
-        """Write an answer to the end of a stream; with ``closes`` the stream is of it alone.
+        """Start a task that appends a response to a stream.
 
-        Whoever closes the stream, or adds ``STOP`` to it behind ``since``, stops it. The task ends with the offset
-        behind the answer.
+        The task stops early if another client closes the stream or appends ``STOP`` after ``since``. If ``closes`` is
+        true, the stream holds only this response, and the task closes it. The task's result is the offset just after
+        the response, or an empty string if that is unknown.
         """
         writing = self._write(stream, since, source, endings, closes=closes)
-        task = asyncio.create_task(writing, name=f"answer {stream.path}")
+        task = asyncio.create_task(writing, name=f"response {stream.path}")
         self._tasks.add(task)
         task.add_done_callback(self._ended)
         return task
@@ -89,19 +90,19 @@ class Writing:
     def _ended(self, task: "asyncio.Task[Offset]") -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("an answer could not be stored: %s", task.get_name(), exc_info=error)
+            log.error("response task failed", exc_info=error, extra={"fields": {"task": task.get_name()}})
 
     async def _write(
         self, stream: Stream, since: Offset, source: AsyncIterable[Any], endings: Endings, *, closes: bool
     ) -> Offset:
         producer = stream.producer()
         last: Sequence[Chunk] = ()
-        # A model may think for long: that nobody wants its answer any more is known before it says something.
+        # Watch the stream concurrently, so that a stop takes effect even while the model produces no output.
         stopped, task = asyncio.ensure_future(_until_stopped(stream, since)), asyncio.current_task()
         answering = True
 
         def stop(done: "asyncio.Future[None]") -> None:
-            # Whoever may write and not read cannot see it: the answer goes on.
+            # A client that may append but not read cannot detect a stop. Its response continues.
             if not done.cancelled() and done.exception() is None and answering and task is not None:
                 task.cancel()
 
@@ -114,15 +115,15 @@ class Writing:
         except asyncio.CancelledError:
             last = endings.stopped()
         except GONE:
-            return ""  # It was stopped elsewhere, which is said there.
-        except Exception as error:  # A chunk is nothing that can be stored, or nobody stored it.
-            log.exception("an answer could not be stored")
+            return ""  # Another client closed or deleted the stream, which already ends the response for readers.
+        except Exception as error:  # A chunk cannot be serialized, or the append failed.
+            log.exception("failed to store model response", extra={"fields": {"stream": stream.path}})
             answering = False
             with contextlib.suppress(DurableStreamError):
                 await producer.flush()
             last, producer = endings.failed(self._describe(error)), stream.producer()
         finally:
-            answering = False  # What is left is to say how it ended: nobody stops that.
+            answering = False  # Only the final chunks remain, and a stop must not cancel them.
             stopped.cancel()
         while True:
             try:
@@ -135,28 +136,36 @@ class Writing:
                 return ""
             except DurableStreamError as error:
                 if not (error.retryable or error.maybe_applied):
-                    if closes:  # Without a word: that takes no room.
+                    if closes:  # A close without data needs no disk space or quota.
                         await stream.close()
                     raise
-                # Readers would wait for ever: it is said as soon as it can be.
-                log.warning("how an answer ended could not be stored, and is tried again: %s", error)
+                # Readers would wait forever without the final chunks, so retry until they are stored.
+                log.warning(
+                    "failed to store end of model response; retrying",
+                    exc_info=error,
+                    extra={"fields": {"stream": stream.path}},
+                )
                 await asyncio.sleep(AGAIN_S)
                 last, producer = last or endings.failed(self._describe(error)), stream.producer()
 
     async def _told(self, source: AsyncIterable[Any], endings: Endings) -> AsyncIterator[Chunk]:
-        """The chunks of the answer; of one that breaks off, that it did."""
+        """Yield the chunks of ``source``, followed by the protocol's error chunks if it raises."""
         try:
             async with aclosing(cast("Any", chunks_of(source))) as chunks:
                 async for chunk in chunks:
                     yield chunk
         except Exception as error:
-            log.exception("an answer broke off")
+            log.exception("model response source failed")
             for chunk in endings.failed(self._describe(error)):
                 yield chunk
 
 
 async def _until_stopped(stream: Stream, since: Offset) -> None:
-    """Until nobody may add to it, or somebody wants no more. Raises DurableStreamError: it cannot be read."""
+    """Wait until the stream is closed or deleted, or contains ``STOP`` after ``since``.
+
+    Raises:
+        DurableStreamError: The stream cannot be read.
+    """
     with contextlib.suppress(*GONE):
         async with stream.follow(since) as pages:
             async for page in pages:

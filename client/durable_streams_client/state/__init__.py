@@ -1,4 +1,4 @@
-"""Durable State: the rows of a JSON stream as a live database. It takes the extra ``[state]``.
+"""Durable State: a live, in-memory database of the rows in a JSON stream. Requires the ``[state]`` extra.
 
 ::
 

@@ -1,4 +1,4 @@
-"""The rows of a stream, live: read to its end, and then as they come."""
+"""A live database that loads a stream's rows and then follows its changes."""
 
 import asyncio
 import json
@@ -30,21 +30,21 @@ from durable_streams_client.types import START, Offset, Page
 T = TypeVar("T")
 
 ASKED_S = 0.001
-"""So long it takes to ask for the next page; it comes while the last one is taken apart, which holds the event loop."""
+"""A pause that lets the request for the next page go out before decoding the current one blocks the event loop."""
 SEEN = 10_000
-"""Transactions that are remembered once they were seen."""
+"""The number of most recently observed transaction IDs that are remembered."""
 
 
 class StreamDB:
-    """The rows of a stream, in the collections of its schema.
+    """A live view of a stream's rows, grouped into the collections of a schema.
 
     ::
 
         async with StreamDB(client.stream("room/1"), Room) as db:
             print(db[Room.users]["kyle"])
-            await db.write(Room.users.upsert(User(id="kyle", online=True)))     # and here it is
+            await db.write(Room.users.upsert(User(id="kyle", online=True)))  # Visible in db on return.
 
-    Entered, it has all that was there. What is appended is shown as it comes, each append as a whole.
+    Entering the context loads all existing rows. Later appends are applied as they arrive, each one atomically.
     """
 
     def __init__(
@@ -55,22 +55,24 @@ class StreamDB:
         checkpoint: bytes | None = None,
         on_problem: OnProblem = lambda _: None,
     ) -> None:
-        """Nothing is read yet.
+        """Configure the database. It reads nothing until it is entered or ``preload`` is called.
 
         Args:
-            stream: of JSON.
-            schema: its collections; rows of other types are passed over.
-            checkpoint: what ``export`` gave of the same stream and schema: it goes on from there.
-            on_problem: is told of what is no event, or no row of its collection. It changes nothing.
+            stream: A JSON stream of State events.
+            schema: The collections to materialize. Events of other types are ignored.
+            checkpoint: The result of an earlier ``export`` with the same stream and schema. Reading resumes from its
+                offset.
+            on_problem: A function that is called for each message that is not a valid event, or whose value does not
+                match its collection's model. Such messages are skipped.
 
         Raises:
-            ValueError: the checkpoint is none of this schema.
+            ValueError: The checkpoint is invalid or does not match the schema.
         """
         self.stream = stream
         self.failure: BaseException | None = None
-        """Why it is not live any more, if it ended by itself and the stream did not."""
+        """The exception that stopped the background reader, if any."""
         self.offset: Offset = START
-        """Up to where the stream is shown."""
+        """The offset up to which events have been applied."""
         self._identity = ""
         self._rows: dict[str, Rows[Any]] = {each.type: Rows(self._guard) for each in schema.collections.values()}
         self._collections = {each.type: each for each in schema.collections.values()}
@@ -78,7 +80,7 @@ class StreamDB:
         self._seen: OrderedDict[str, None] = OrderedDict()
         self._waiting: dict[str, set[asyncio.Future[None]]] = {}
         self._expected: dict[str, Sequence[Event]] = {}
-        """What is shown before it is stored, by transaction, in order."""
+        """The events of optimistic writes that have not been read back yet, by transaction ID, in write order."""
         self._reading: asyncio.Task[None] | None = None
         self._loaded: asyncio.Future[None] | None = None
         self._questions: list[Callable[[], None]] = []
@@ -86,7 +88,7 @@ class StreamDB:
             self._import(checkpoint)
 
     def __getitem__(self, collection: Collection[T]) -> Rows[T]:
-        """The rows of one collection."""
+        """Return the live rows of a collection."""
         return cast("Rows[T]", self._rows[collection.type])
 
     # --------------------------------------------------------------------------------------------------------- reading
@@ -105,7 +107,15 @@ class StreamDB:
         await self.aclose()
 
     async def preload(self) -> None:
-        """Return when all is shown that is there; from then on it is live. Raises what ``Stream.read`` does."""
+        """Load all existing rows, and start following the stream in the background.
+
+        Entering the context calls this method. It can be called again after a failure or after ``aclose``.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist.
+            ClientClosedError: The database was closed before loading finished.
+            DurableStreamError: A read failed; see ``Stream.read``.
+        """
         if self._loaded is None or self._reading is None or self._reading.done():
             self._loaded = asyncio.get_running_loop().create_future()
             self._reading = asyncio.create_task(self._read(self._loaded), name=f"state of {self.stream.path}")
@@ -114,15 +124,15 @@ class StreamDB:
 
     @property
     def is_live(self) -> bool:
-        """What comes is shown."""
+        """True while the background reader is running."""
         return self._reading is not None and not self._reading.done()
 
     def _ended(self, reading: asyncio.Task[None]) -> None:
-        """Nothing more comes: whoever waits for something waits in vain."""
+        """Fail all waiters, because no more events will arrive."""
         self.failure = None if reading.cancelled() else reading.exception()
         if self._loaded is not None and not self._loaded.done():
-            self._loaded.set_exception(self.failure or ClientClosedError("it was closed while it began"))
-            self._loaded.exception()  # Perhaps nobody waits any more.
+            self._loaded.set_exception(self.failure or ClientClosedError("the StreamDB was closed while loading"))
+            self._loaded.exception()  # Mark it as retrieved, in case there is no waiter.
         for txid, waiting in self._waiting.items():
             for each in waiting:
                 if not each.done():
@@ -148,11 +158,11 @@ class StreamDB:
                         fold.read(page.data)
                         self._commit(fold, page)
                 except (RetentionGoneError, StreamNotFoundError):
-                    continue  # To load again tells whether another stream is there, or what is kept of this one.
+                    continue  # Reloading handles both a recreated stream and one whose old data was removed.
             return
 
     async def _load(self) -> None:
-        """Read to the end, and show it at once."""
+        """Read up to the tail, and then apply all changes atomically."""
         fold, offset, identity = self._fold(), self.offset, self._identity
         coming = self._ask(offset)
         try:
@@ -180,9 +190,9 @@ class StreamDB:
             coming.cancel()
 
     def _ask(self, offset: Offset) -> "asyncio.Task[Page]":
-        """Ask for a page."""
+        """Start reading a page in the background."""
         page = asyncio.create_task(self.stream.read(offset))
-        page.add_done_callback(lambda page: page.cancelled() or page.exception())  # Perhaps nobody waits any more.
+        page.add_done_callback(lambda page: page.cancelled() or page.exception())  # Mark a failure as retrieved.
         return page
 
     def _fold(self, told: OnProblem | None = None, *, anew: bool = False) -> Fold:
@@ -193,17 +203,17 @@ class StreamDB:
         self._guard(lambda: self._on_problem(problem))
 
     def _guard(self, call: Callable[[], object]) -> None:
-        """Call what a user wrote; what it raises is told to the event loop, as of its own callbacks."""
+        """Run a user callback, and report its exception to the event loop's exception handler."""
         try:
             call()
         except Exception as error:
-            what = f"a callback of the state of {self.stream.path!r} failed"
+            what = f"StreamDB callback failed for stream {self.stream.path!r}"
             asyncio.get_running_loop().call_exception_handler({"message": what, "exception": error})
 
-    # --------------------------------------------------------------------------------------------------------- showing
+    # -------------------------------------------------------------------------------------------------------- applying
 
     def _commit(self, fold: Fold, page: Page) -> None:
-        """Show what was read up to the end of ``page``, and then let those go on who wait for it."""
+        """Apply the changes staged up to the end of ``page``, and then wake the waiters of their transactions."""
         self.offset, self._identity = page.next_offset, page.stream or self._identity
         for type_, rows in self._rows.items():
             rows.store(fold.changed[type_], anew=fold.anew)
@@ -221,7 +231,7 @@ class StreamDB:
             self._seen.popitem(last=False)
 
     def _expect(self) -> None:
-        """What is expected lies over what is stored, and is another row when that is."""
+        """Recompute the optimistic rows, which depend on the committed rows that they overlay."""
         over = self._fold(lambda _: None)
         for events in self._expected.values():
             over.take(events)
@@ -229,7 +239,7 @@ class StreamDB:
             rows.expect(over.changed[type_])
 
     def _show(self) -> None:
-        """Tell whoever asked, once everything is as it should be."""
+        """Notify listeners and live queries, after updating the indexes of every collection."""
         changes = [(rows, rows.settle()) for rows in self._rows.values()]
         for rows, each in changes:
             rows.tell(each)
@@ -237,7 +247,16 @@ class StreamDB:
             self._guard(look)
 
     async def seen(self, txid: str, *, timeout_s: float = 5.0) -> None:
-        """Return when the rows of a transaction are shown. Raises NotSeenError: they are not, or never will be."""
+        """Wait until a transaction's changes are visible in this database.
+
+        Args:
+            txid: The transaction ID, as returned by ``write`` or set in an event's ``txid`` header. Only the last
+                10,000 observed IDs are remembered.
+            timeout_s: How long to wait, in seconds.
+
+        Raises:
+            NotSeenError: The timeout expired, or the database has stopped reading the stream.
+        """
         if txid in self._seen:
             return
         if not self.is_live:
@@ -251,19 +270,28 @@ class StreamDB:
         except NotSeenError:
             raise
         except TimeoutError:
-            raise NotSeenError(f"transaction {txid} was not seen within {timeout_s:g} s") from None
+            raise NotSeenError(f"transaction {txid} was not observed within {timeout_s:g} s") from None
         finally:
             waiting.discard(future)
             if not waiting:
                 self._waiting.pop(txid, None)
 
     def _unseen(self, txid: str) -> NotSeenError:
-        error = NotSeenError(f"transaction {txid} was not seen, and nothing more is read of {self.stream.path!r}")
+        error = NotSeenError(f"transaction {txid} was not observed: the StreamDB is not reading {self.stream.path!r}")
         error.__cause__ = self.failure
         return error
 
     def live(self, query: Callable[[], T], told: Callable[[T], None]) -> Watch:
-        """Be told what a question answers, now and whenever that changes, until the context ends."""
+        """Call a function with the result of a query, now and whenever the result changes.
+
+        Args:
+            query: A function that computes a result from the rows. It runs again after every change.
+            told: A function that receives the result. It must not block. A ``Rows`` or ``Index`` result is passed as a
+                ``dict`` snapshot.
+
+        Returns:
+            A handle that stops the calls when it is closed or its ``with`` block ends.
+        """
         newest = [_as_it_is(query())]
         told(newest[0])
 
@@ -279,13 +307,21 @@ class StreamDB:
     # --------------------------------------------------------------------------------------------------------- writing
 
     async def write(self, *events: Message, timeout_s: float = 5.0) -> str:
-        """Append events as one transaction, all or none, and return when its rows are shown here; its id.
+        """Append events as one atomic transaction, and wait until its changes are visible in this database.
+
+        Args:
+            events: Events created by a collection's ``insert``, ``update``, ``upsert`` or ``delete``, or ``RESET``.
+            timeout_s: How long to wait for the transaction to be read back, in seconds. The append itself uses the
+                client's timeout.
+
+        Returns:
+            The transaction ID.
 
         Raises:
-            ClientClosedError: this is not live, and nothing was written.
-            NotSeenError: it is stored, and was not seen.
-            OutcomeUnknownError: it was not seen, and may be stored or not.
-            DurableStreamError: as of ``Stream.append``.
+            ClientClosedError: The database is not reading the stream. Nothing was written.
+            NotSeenError: The transaction was committed, but was not read back in time. Do not repeat it.
+            OutcomeUnknownError: The transaction was not read back, and may or may not have been committed.
+            DurableStreamError: The append failed; see ``Stream.append``.
         """
         self._check_live()
         txid, marked = _marked(events)
@@ -298,20 +334,32 @@ class StreamDB:
             await self.stream.append(events)
         except OutcomeUnknownError as unknown:
             try:
-                await self.seen(txid, timeout_s=timeout_s)  # Whoever reads the stream knows.
+                await self.seen(txid, timeout_s=timeout_s)  # Reading the transaction back proves that it was committed.
             except NotSeenError:
                 raise unknown from None
 
     async def expect(
         self, *events: Message, send: Callable[[bytes], Awaitable[object]] | None = None, timeout_s: float = 5.0
     ) -> str:
-        """The same, but what these events say is shown at once; if it does not come to be, all is as it was.
+        """Write a transaction like ``write``, but make its changes visible immediately.
 
-        ``send`` takes the events, an array of JSON, and sees to it that they are appended, by a backend say; None: they
-        are appended here. Raises what it raises, too.
+        If the write fails, the changes are rolled back.
+
+        Args:
+            events: Events created by a collection's ``insert``, ``update``, ``upsert`` or ``delete``.
+            send: A coroutine function that receives the events as a JSON array and has them appended, for example by a
+                backend. Its exceptions propagate. By default, this database appends the events itself.
+            timeout_s: How long to wait for the transaction to be read back, in seconds.
+
+        Returns:
+            The transaction ID.
 
         Raises:
-            InvalidRowError: one of them is no event, or no row of its collection; nothing was shown or written.
+            InvalidRowError: An event is malformed or does not match its collection. Nothing was applied or written.
+            ClientClosedError: The database is not reading the stream. Nothing was written.
+            NotSeenError: The transaction was sent, but was not read back in time.
+            OutcomeUnknownError: The transaction was not read back, and may or may not have been committed.
+            DurableStreamError: The append failed; see ``Stream.append``.
         """
         self._check_live()
         txid, marked = _marked(events)
@@ -331,13 +379,17 @@ class StreamDB:
 
     def _check_live(self) -> None:
         if not self.is_live:
-            what = f"nothing is read of {self.stream.path!r}: enter its StreamDB first. Nothing was written"
+            what = f"the StreamDB is not reading {self.stream.path!r}; nothing was written. Enter its context first"
             raise ClientClosedError(what) from self.failure
 
     # ----------------------------------------------------------------------------------------------------- checkpoints
 
     def export(self) -> bytes:
-        """All rows, and up to where they go: what a next one can begin with (``checkpoint``)."""
+        """Serialize the committed rows and the current offset. Optimistic changes are not included.
+
+        Returns:
+            A checkpoint, to pass as ``checkpoint`` to a later ``StreamDB``.
+        """
         rows = {
             type_: {key: self._collections[type_].plain(row) for key, row in each.stored.items()}
             for type_, each in self._rows.items()
@@ -354,17 +406,17 @@ class StreamDB:
             self.offset, self._identity = state["offset"], state["stream"]
             self._seen.update(dict.fromkeys(state["seen"]))
         except (KeyError, TypeError, AttributeError, ValueError) as error:
-            raise ValueError(f"this is no checkpoint of these collections: {error!r}") from None
+            raise ValueError(f"invalid checkpoint for this schema: {error!r}") from None
 
     async def aclose(self) -> None:
-        """Read no more; whoever waits for a transaction is told. The rows stay as they are."""
+        """Stop reading the stream. The rows remain readable, and pending waits for transactions fail."""
         if self._reading is not None:
             self._reading.cancel()
             await asyncio.wait({self._reading})
 
 
 def _marked(events: Iterable[Message]) -> tuple[str, bytes]:
-    """The id of a transaction, and its events, as an array."""
+    """Add a new transaction ID to each event. Return the ID and the events as a JSON array."""
     txid = uuid4().hex
     marked = [{**each, "headers": {**each["headers"], "txid": txid}} for each in events]
     return txid, b"[" + b",".join(map(message, marked)) + b"]"
@@ -375,5 +427,5 @@ def _refuse(problem: Malformed) -> None:
 
 
 def _as_it_is(answer: Any) -> Any:
-    """What is always up to date never differs from itself."""
+    """Copy a live view to a ``dict``. A live view always equals itself, so its changes would go undetected."""
     return dict(answer) if isinstance(answer, Rows | Index) else answer

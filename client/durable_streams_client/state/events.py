@@ -1,10 +1,11 @@
-"""Change events of Durable State: what a JSON stream says of rows that come, change and go. Pure.
+"""Encoding and decoding of Durable State events, without I/O.
 
-Reading is lenient: what is no event, or of an operation that is not known, is told apart, and stops nothing. One is
+A change event inserts, updates or deletes one row::
 
     {"type": "user", "key": "1", "value": {...}, "headers": {"operation": "insert", "txid": "..."}}
 
-or ``{"headers": {"control": "reset"}}``.
+A control event, such as ``{"headers": {"control": "reset"}}``, applies to all rows. Decoding is lenient: an invalid
+message or an unknown operation becomes a ``Malformed`` and does not affect the other messages.
 """
 
 import json
@@ -18,11 +19,11 @@ OPERATIONS = frozenset(("insert", "update", "upsert", "delete"))
 CONTROLS = frozenset(("snapshot-start", "snapshot-end", "reset"))
 
 Message = dict[str, Any]
-"""An event as it is appended."""
+"""An event in the JSON form that is appended to a stream."""
 
 
 class Change(msgspec.Struct, frozen=True):
-    """A row came, changed or went."""
+    """An event that inserts, updates or deletes one row."""
 
     operation: Operation
     type: str
@@ -33,14 +34,14 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class Control(msgspec.Struct, frozen=True):
-    """Something about all rows; only ``reset`` changes any: they are gone."""
+    """An event that applies to all rows. ``reset`` deletes them; the snapshot markers change nothing."""
 
     control: Literal["snapshot-start", "snapshot-end", "reset"]
     headers: Mapping[str, Any] = {}
 
 
 class Malformed(msgspec.Struct, frozen=True):
-    """A message that is no event."""
+    """A message that is not a valid event or does not match its collection, with the reason."""
 
     why: str
     message: Any
@@ -51,7 +52,7 @@ Event = Change | Control | Malformed
 
 
 def txid_of(event: Event) -> str | None:
-    """Which transaction it is of; None: of none that anybody can wait for."""
+    """Return an event's transaction ID, or None unless it is a non-empty string."""
     txid = event.headers.get("txid")
     return txid if type(txid) is str and txid else None
 
@@ -60,14 +61,14 @@ Name = Annotated[str, msgspec.Meta(min_length=1)]
 
 
 class UsualHeaders(msgspec.Struct, gc=False):
-    """What the rows need of them."""
+    """The headers that are needed to apply a change."""
 
     operation: Operation
     txid: str = ""
 
 
 class Usual(msgspec.Struct, gc=False):
-    """A change as nearly all events are one, and no more of it than the rows need."""
+    """A well-formed change event, reduced to the fields that are needed to apply it."""
 
     type: Name
     key: Name
@@ -76,11 +77,14 @@ class Usual(msgspec.Struct, gc=False):
 
 
 read_usual = msgspec.json.Decoder(list[Usual]).decode
-"""The changes of a JSON array, in a quarter of the time of ``read``. Raises msgspec.DecodeError: one is odd."""
+"""The fast path of ``read``, about four times as fast.
+
+It raises msgspec.DecodeError unless all events are valid changes.
+"""
 
 
 class _Read(msgspec.Struct, gc=False):
-    """Whatever an object has: to decode it so takes a third of the time of a dictionary."""
+    """The unvalidated fields of an event. Decoding to a struct is about three times as fast as to a ``dict``."""
 
     type: Any = None
     key: Any = None
@@ -93,13 +97,23 @@ _decode = msgspec.json.Decoder(list[_Read | list[Any] | str | float | bool | Non
 
 
 def read(data: bytes) -> list[Event]:
-    """The events of a JSON array. Raises ValueError: it is none."""
+    """Decode a JSON array of State events.
+
+    Args:
+        data: The JSON text, such as the ``data`` of a page.
+
+    Returns:
+        One ``Change``, ``Control`` or ``Malformed`` per element, in order.
+
+    Raises:
+        ValueError: The data is not a JSON array.
+    """
     try:
         found = _decode(data)
-    except msgspec.DecodeError:  # Half a character, say, which JavaScript writes and JSON allows.
+    except msgspec.DecodeError:  # For example a lone surrogate, which JavaScript writes and JSON allows.
         messages = json.loads(data)
         if not isinstance(messages, list):
-            raise ValueError("it is no array") from None  # noqa: TRY004  # The text is wrong, not what was passed.
+            raise ValueError("events must be a JSON array") from None  # noqa: TRY004  # The argument's type is correct.
         return [_event(_Read(**_known(each)) if isinstance(each, dict) else each) for each in messages]
     return [_event(each) for each in found]
 
@@ -110,19 +124,19 @@ def _known(message: Mapping[str, Any]) -> dict[str, Any]:
 
 def _event(read: object) -> Event:
     if type(read) is not _Read:
-        return Malformed("it is no object", read)
+        return Malformed("event is not a JSON object", read)
     headers = read.headers
     if type(headers) is not dict:
-        return Malformed("it has no headers", _message(read))
+        return Malformed("event has no headers object", _message(read))
     operation = headers.get("operation")
     if type(operation) is str and operation in OPERATIONS:
         if type(read.type) is str and read.type and type(read.key) is str and read.key:
             return Change(operation, read.type, read.key, read.value, read.old_value, headers)  # type: ignore[arg-type]
-        return Malformed("its type or its key is no text, or empty", _message(read), headers)
+        return Malformed("type and key must be non-empty strings", _message(read), headers)
     control = headers.get("control")
     if type(control) is str and control in CONTROLS:
         return Control(control, headers)  # type: ignore[arg-type]
-    return Malformed(f"its operation is {operation!r}", _message(read), headers)
+    return Malformed(f"unknown operation {operation!r}", _message(read), headers)
 
 
 def _message(read: _Read) -> Message:
@@ -132,7 +146,7 @@ def _message(read: _Read) -> Message:
 def change(
     operation: Operation, type_: str, key: str, value: Any = None, old_value: Any = None, headers: Message | None = None
 ) -> Message:
-    """An event to append; ``headers`` are more of them, and say nothing of the operation."""
+    """Build a change event. ``headers`` are extra headers, which cannot override the operation."""
     made: Message = {"type": type_, "key": key}
     if operation != "delete":
         made["value"] = value
@@ -143,4 +157,4 @@ def change(
 
 
 RESET: Message = {"headers": {"control": "reset"}}
-"""All rows are gone."""
+"""The control event that deletes all rows."""

@@ -1,4 +1,4 @@
-"""Applies State events to rows, without I/O.
+"""Application of State events to rows, without I/O.
 
 ``Fold`` stages the changes of a page for ``StreamDB``, validated against a schema. ``MaterializedState`` is a
 standalone map of the latest values, without a schema or a stream.
@@ -18,10 +18,10 @@ OnProblem = Callable[[Malformed], None]
 
 
 class Fold:
-    """The same events give the same rows, however they are divided into pages.
+    """Row changes staged on top of the committed rows. The result does not depend on page boundaries.
 
-    An event changes the fields that its value has, and leaves the others, whatever its operation is: so does the
-    library of browsers, and both show the same.
+    Inserts, updates and upserts all overwrite the fields in their value and keep the others. The JavaScript library
+    does the same, so browsers see the same rows.
     """
 
     def __init__(
@@ -32,31 +32,33 @@ class Fold:
         *,
         anew: bool = False,
     ) -> None:
-        """Nothing yet.
+        """Create an empty batch.
 
         Args:
-            collections: by type.
-            stored: by type and key, the rows before.
-            told: of what is no event, or no row of its collection. It changes nothing.
-            anew: ``stored`` is no more: the stream is read from its start again.
+            collections: The schema's collections, by type.
+            stored: The committed rows, by type and key.
+            told: A function that is called for each malformed event or invalid row. These are skipped.
+            anew: Discard ``stored``, because the stream is being read again from its start.
         """
         self.changed: dict[str, dict[str, Any]] = {type_: {} for type_ in collections}
-        """By type and key, what is there now; ``GONE``: nothing."""
+        """The new rows, by type and key. ``GONE`` marks a deleted row."""
         self.anew = anew
-        """What is not in ``changed`` is gone."""
+        """True if all rows that are not in ``changed`` are deleted."""
         self.txids: dict[str, None] = {}
-        """Of which transactions events came, in order."""
+        """The transaction IDs of the applied events, as an ordered set."""
         self._collections = collections
         self._stored = stored
         self._told = told
         self._repeats = False
-        """In a snapshot, most rows are as they were."""
+        """True between snapshot markers. A snapshot mostly repeats known rows, which are not recorded as changes."""
 
     def read(self, page: bytes) -> None:
-        """Take the events of a JSON array: ``take(read(page))``, several times as fast where all are as most are.
+        """Apply the events of a JSON array.
+
+        This is equivalent to ``take`` on the decoded events, but several times faster if all of them are valid changes.
 
         Raises:
-            ValueError: it is none.
+            ValueError: The page is not a JSON array.
         """
         done = 0
         try:
@@ -66,11 +68,11 @@ class Fold:
                 if headers.txid:
                     self.txids[headers.txid] = None
                 done += 1
-        except (msgspec.DecodeError, InvalidRowError):  # Nothing of the odd one was taken.
+        except (msgspec.DecodeError, InvalidRowError):  # Continue on the slow path. The failing event had no effect.
             self.take(read(page)[done:])
 
     def take(self, events: Iterable[Event]) -> None:
-        """The next ones."""
+        """Apply decoded events in order."""
         for event in events:
             if (txid := txid_of(event)) is not None:
                 self.txids[txid] = None
@@ -88,7 +90,7 @@ class Fold:
     def _change(self, operation: Operation, type_: str, key: str, value: Any) -> None:
         rows = self.changed.get(type_)
         if rows is None:
-            return  # Of another schema.
+            return  # The type is not in this schema.
         before = rows.get(key)
         if before is None:
             before = GONE if self.anew else self._stored[type_].get(key, GONE)
@@ -105,13 +107,18 @@ class Fold:
 
 
 class MaterializedState:
-    """The newest value of each row, by type and key. It checks nothing, and knows no collections."""
+    """The latest value of each row, by type and key, without a schema or validation."""
 
     def __init__(self) -> None:
+        """Create an empty state."""
         self._types: dict[str, dict[str, Any]] = {}
 
     def apply(self, change: Change) -> None:
-        """A row came, changed or went. An insert of one that is there replaces it, and so does an update of none."""
+        """Apply one change. An insert, update or upsert replaces the whole value, whether or not the row exists.
+
+        Args:
+            change: The change event.
+        """
         rows = self._types.setdefault(change.type, {})
         if change.operation == "delete":
             rows.pop(change.key, None)
@@ -119,28 +126,47 @@ class MaterializedState:
             rows[change.key] = change.value
 
     def apply_batch(self, changes: Iterable[Change]) -> None:
-        """The same of many."""
+        """Apply changes in order, as ``apply`` does.
+
+        Args:
+            changes: The change events.
+        """
         for each in changes:
             self.apply(each)
 
     def get(self, type_: str, key: str) -> Any:
-        """A row; None: there is none."""
+        """Look up one row.
+
+        Args:
+            type_: The row's type.
+            key: The row's key.
+
+        Returns:
+            The row's value, or None if the row does not exist.
+        """
         return self._types.get(type_, {}).get(key)
 
     def get_type(self, type_: str) -> Mapping[str, Any]:
-        """All rows of a type, by key."""
+        """Return all rows of one type.
+
+        Args:
+            type_: The type.
+
+        Returns:
+            A copy of the rows, by key. It is empty for an unknown type.
+        """
         return dict(self._types.get(type_, {}))
 
     def clear(self) -> None:
-        """All rows are gone."""
+        """Remove all rows and types."""
         self._types.clear()
 
     @property
     def types(self) -> list[str]:
-        """Those that had a row."""
+        """The types of all applied changes, including types that have no rows left."""
         return list(self._types)
 
     @property
     def type_count(self) -> int:
-        """How many these are."""
+        """The number of entries in ``types``."""
         return len(self._types)

@@ -1,4 +1,4 @@
-"""Rows of whatever library: out of JSON and back, and what their fields are called there. Pure."""
+"""Conversion between JSON and row models (pydantic, msgspec, dataclasses and ``TypedDict``), without I/O."""
 
 import dataclasses
 import json
@@ -9,11 +9,11 @@ import msgspec
 
 
 def reader(model: Any) -> Callable[[Any], Any]:
-    """What makes a row out of an object of JSON; it raises what it likes."""
+    """Return a function that converts a decoded JSON object to a row. That function may raise any exception."""
     if model is None:
         return lambda value: value
-    if hasattr(model, "model_validate"):  # pydantic's
-        if model.model_config.get("strict"):  # Strict of JSON: a date is text there, and of Python it is not.
+    if hasattr(model, "model_validate"):  # A pydantic model.
+        if model.model_config.get("strict"):  # Strict mode accepts a date as a string only in JSON input.
             return lambda value: model.model_validate_json(json.dumps(value))
         return cast("Callable[[Any], Any]", model.model_validate)
     if isinstance(model, type) or get_origin(model) is not None:
@@ -22,7 +22,10 @@ def reader(model: Any) -> Callable[[Any], Any]:
 
 
 def decoder(model: Any) -> tuple[Callable[[bytes | msgspec.Raw], Any] | None, bool]:
-    """What makes a row out of JSON at once, if msgspec does; and whether none can be without all its fields."""
+    """Return a function that decodes JSON text directly to a row, and whether all fields are required.
+
+    The result is ``(None, False)`` if msgspec cannot decode the model directly.
+    """
     if isinstance(model, type) and dataclasses.is_dataclass(model):
         given = (dataclasses.MISSING, dataclasses.MISSING)
         is_whole = all((each.default, each.default_factory) == given for each in dataclasses.fields(model))
@@ -34,7 +37,7 @@ def decoder(model: Any) -> tuple[Callable[[bytes | msgspec.Raw], Any] | None, bo
 
 
 def fields(model: Any) -> Mapping[str, str]:
-    """How JSON calls each field of a model, as far as it says which it has."""
+    """Map each declared field of a model to its name in JSON."""
     if hasattr(model, "model_fields"):
         return {name: each.serialization_alias or each.alias or name for name, each in model.model_fields.items()}
     if isinstance(model, type) and issubclass(model, msgspec.Struct):
@@ -45,13 +48,13 @@ def fields(model: Any) -> Mapping[str, str]:
 
 
 def all_fields(model: Any) -> frozenset[str] | None:
-    """What JSON calls all that a row can have; None: it can have anything."""
+    """Return the JSON names of all fields that a row can have, or None if it can have arbitrary fields."""
     is_open = getattr(model, "model_config", {}).get("extra") == "allow"
     return None if is_open else frozenset(fields(model).values()) or None
 
 
 def plain(row: Any) -> Any:
-    """A row as JSON has it, with all its fields: who reads it keeps those that it does not name."""
+    """Convert a row to a JSON value. Default values are included, because readers keep omitted fields unchanged."""
     if hasattr(row, "model_dump"):
         return row.model_dump(mode="json", by_alias=True)
     if isinstance(row, msgspec.Struct):
@@ -66,7 +69,7 @@ def plain(row: Any) -> Any:
 
 
 def words(error: Exception) -> str:
-    """What is wrong with a value, of pydantic in one line."""
+    """Describe a validation error. The errors of pydantic are joined on one line."""
     errors = getattr(error, "errors", None)
     if callable(errors):
         each = cast("list[dict[str, Any]]", errors())

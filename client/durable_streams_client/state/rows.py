@@ -1,4 +1,4 @@
-"""The rows of one collection as they are now, and what hangs on them. Pure; whoever owns them says when they change."""
+"""The current rows of one collection, with their listeners and indexes. The owner applies changes; no I/O."""
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -11,45 +11,45 @@ K = TypeVar("K", bound=Hashable)
 
 @dataclass(frozen=True, slots=True)
 class RowChange(Generic[T]):
-    """What happened to one row."""
+    """The insertion, update or deletion of one row."""
 
     kind: Literal["insert", "update", "delete"]
     key: str
     value: T | None
-    """None: it is gone."""
+    """The new row, or None for a delete."""
     previous: T | None
-    """What it was before; None: it was not there."""
+    """The previous row, or None for an insert."""
 
 
 class _Gone:
-    """In place of a row: there is none."""
+    """The type of the sentinel for a missing or deleted row."""
 
 
 GONE: Any = _Gone()
 Listener = Callable[[Sequence[RowChange[T]]], None]
 Guard = Callable[[Callable[[], object]], None]
-"""Calls what users wrote, and sees to it that what they raise ends nothing else."""
+"""A function that runs a user callback and contains its exceptions."""
 
 
 class Rows(Mapping[str, T]):
-    """By key. To go through them is to see them as they were when that began, however long it takes.
+    """A live, read-only mapping from keys to rows. Iteration uses a snapshot, so concurrent changes are safe.
 
-    Rows are values: whoever wants to change one makes another.
+    Treat rows as immutable: to change one, write a new value through the ``StreamDB``.
     """
 
     def __init__(self, guard: Guard) -> None:
         self.stored: dict[str, T] = {}
-        """Without what is only expected."""
+        """The committed rows, without optimistic changes."""
         self._over: Mapping[str, T] = {}
-        """What is expected to be stored soon: it is shown already."""
+        """Optimistic changes, which take precedence over the committed rows."""
         self._guard = guard
         self._listeners: dict[int, Listener[T]] = {}
         self._indexes: WeakValueDictionary[int, Index[Any, T]] = WeakValueDictionary()
         self._numbers = 0
         self._before: dict[str, T] = {}
-        """What was shown before the changes that are not settled yet."""
+        """The previously visible value of each row that has changed since the last ``settle``."""
         self._compared: set[str] = set()
-        """Of these it is no news if they look as before."""
+        """The keys whose change is reported only if the new value differs from the previous one."""
 
     # --------------------------------------------------------------------------------------------------------- reading
 
@@ -79,23 +79,43 @@ class Rows(Mapping[str, T]):
         return len(self.stored) + added
 
     def items(self) -> Any:
-        """Keys and rows."""
+        """Take a snapshot of the keys and rows.
+
+        Returns:
+            The ``(key, row)`` pairs. Later changes do not affect them.
+        """
         return self._all().items()
 
     def values(self) -> Any:
-        """All rows."""
+        """Take a snapshot of the rows.
+
+        Returns:
+            The rows. Later changes do not affect them.
+        """
         return self._all().values()
 
     def where(self, fits: Callable[[T], bool]) -> list[T]:
-        """Those that fit."""
+        """Filter the current rows.
+
+        Args:
+            fits: A function that returns true for the rows to include.
+
+        Returns:
+            The matching rows.
+        """
         return [each for each in self.values() if fits(each)]
 
     # -------------------------------------------------------------------------------------------------------- watching
 
     def subscribe(self, told: Listener[T], *, initial: bool = False) -> "Watch":
-        """Be told of changes, those of one append and more together, until the context ends; it begins at once.
+        """Call a function whenever rows change, starting immediately.
 
-        ``initial``: first of all rows that there are, as inserts. ``told`` must not wait.
+        Args:
+            told: A function that receives the changes of one or more appends. It must not block.
+            initial: First call it with all existing rows, as inserts.
+
+        Returns:
+            A handle that stops the calls when it is closed or its ``with`` block ends.
         """
         self._numbers += 1
         number = self._numbers
@@ -105,7 +125,14 @@ class Rows(Mapping[str, T]):
         return Watch(lambda: self._listeners.pop(number, None))
 
     def index(self, of: Callable[[T], K]) -> "Index[K, T]":
-        """Rows by something else than their key: by what ``of`` says of each. Up to date for as long as you keep it."""
+        """Create a secondary index.
+
+        Args:
+            of: A function that returns a row's index key. If it raises, the row is left out of the index.
+
+        Returns:
+            A live mapping from each index key to its rows. It is updated for as long as it is referenced.
+        """
         index = Index(of, self._guard)
         for key, row in self._all().items():
             index.put(key, row)
@@ -116,7 +143,12 @@ class Rows(Mapping[str, T]):
     # -------------------------------------------------------------------------------------------------------- changing
 
     def store(self, changed: Mapping[str, T], *, anew: bool = False) -> None:
-        """Store these rows (``GONE``: there is none); ``anew``: all that is not among them is gone."""
+        """Apply committed changes. For use by ``StreamDB`` only.
+
+        Args:
+            changed: The new rows, by key. ``GONE`` deletes a row.
+            anew: Also delete every row that is not in ``changed``.
+        """
         if anew:
             self._note(self.stored, compare=True)
             self.stored = {}
@@ -128,7 +160,11 @@ class Rows(Mapping[str, T]):
                 self.stored.pop(key, None)
 
     def expect(self, over: Mapping[str, T]) -> None:
-        """Show these instead of what is stored, and no others any more."""
+        """Replace the optimistic changes. For use by ``StreamDB`` only.
+
+        Args:
+            over: The rows to show in place of the committed ones, by key. ``GONE`` hides a row.
+        """
         self._note(self._over, compare=True)
         self._note(over, compare=True)
         self._over = over
@@ -142,12 +178,16 @@ class Rows(Mapping[str, T]):
                     self._compared.add(key)
 
     def settle(self) -> Sequence[RowChange[T]]:
-        """What is another one since the last time, as far as anybody asks; for ``tell``."""
+        """Update the indexes and collect the changes since the last call. For use by ``StreamDB`` only.
+
+        Returns:
+            The changes to pass to ``tell``. They are tracked only while there is a listener or an index.
+        """
         changes = []
         for key, old in self._before.items():
             new = self._shown(key)
-            # What is stored as it was expected, or read again, is no news. Anything else is: rows may have been changed
-            # in their place by who should not, and look as if they had always been so.
+            # Skip an equal value only if it confirms an optimistic write or comes from a reload. Report all other
+            # writes, because the user may have mutated the old row in place, which makes it equal to the new one.
             if old is new or (key in self._compared and old == new):
                 continue
             for index in self._indexes.values():
@@ -158,7 +198,11 @@ class Rows(Mapping[str, T]):
         return changes
 
     def tell(self, changes: Sequence[RowChange[T]]) -> None:
-        """Whoever subscribed."""
+        """Call the listeners. For use by ``StreamDB`` only.
+
+        Args:
+            changes: The result of ``settle``. If it is empty, no listener is called.
+        """
         for told in list(self._listeners.values()) if changes else ():
             self._guard(lambda told=told: told(changes))  # type: ignore[misc]
 
@@ -168,13 +212,13 @@ def _kind(old: object, new: object) -> Literal["insert", "update", "delete"]:
 
 
 class Watch:
-    """Something that goes on until its context ends, or until ``close``."""
+    """A handle for a registered callback. Closing it, or leaving its ``with`` block, unregisters the callback."""
 
     def __init__(self, end: Callable[[], object]) -> None:
         self._end = end
 
     def close(self) -> None:
-        """End it; a second time does nothing."""
+        """Unregister the callback. Further calls have no effect."""
         end, self._end = self._end, lambda: None
         end()
 
@@ -186,7 +230,10 @@ class Watch:
 
 
 class Index(Mapping[K, list[T]]):
-    """Rows by what a function says of each. One of which it raises something is not there."""
+    """A live secondary index that maps each index key to a list of rows. ``Rows.index`` creates it.
+
+    An unknown index key returns an empty list.
+    """
 
     def __init__(self, of: Callable[[T], K], guard: Guard) -> None:
         self._of = of
@@ -195,7 +242,12 @@ class Index(Mapping[K, list[T]]):
         self._names: dict[str, K] = {}
 
     def put(self, key: str, row: T) -> None:
-        """A row is this now; ``GONE``: it is not there any more."""
+        """Update the entry of one row. For use by ``Rows`` only.
+
+        Args:
+            key: The row's primary key.
+            row: The new row, or ``GONE`` if it was deleted.
+        """
         if key in self._names:
             name = self._names.pop(key)
             rows = self._found[name]

@@ -1,4 +1,4 @@
-"""What kinds of rows a stream has: each with a type, a model, and what its rows are known by. Pure."""
+"""Schemas: the type, model and primary key of each collection in a stream. No I/O."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, Generic, TypeVar
@@ -14,25 +14,33 @@ T = TypeVar("T")
 
 
 class Collection(Generic[T]):
-    """Rows of one kind.
+    """The definition of one type of row, and a factory for its change events.
 
     ::
 
         users = Collection("user", User, key="id")
-
-    The model is a class of pydantic, a dataclass, a ``msgspec.Struct`` or a ``TypedDict``; or a function that returns
-    what an object of JSON is, or raises ValueError. Without one, rows are what JSON says.
     """
 
     def __init__(self, type_: str, model: type[T] | Callable[[Any], T] | None = None, *, key: str) -> None:
-        """``type_`` is how events call them; ``key`` the field that names a row, as the model calls it."""
+        """Define a collection.
+
+        Args:
+            type_: The ``type`` field of the collection's events.
+            model: A pydantic model, a dataclass, a ``msgspec.Struct`` or a ``TypedDict``; or a function that converts a
+                decoded JSON object to a row and raises ValueError if it is invalid. If None, rows are plain ``dict``
+                objects.
+            key: The name of the primary key field in the model (not its JSON alias).
+
+        Raises:
+            ValueError: ``type_`` or ``key`` is empty.
+        """
         if not type_ or not key:
-            raise ValueError("a collection has a type and a key, and neither is empty")
+            raise ValueError("a collection's type and key must not be empty")
         self.type = type_
         self.key = key
         self._model = model
         self._key = model_adapters.fields(model).get(key, key)
-        """As JSON calls it."""
+        """The JSON name of the primary key field."""
         self._all = model_adapters.all_fields(model)
         self._read = model_adapters.reader(model)
         self._decode, self._is_whole = model_adapters.decoder(model)
@@ -41,46 +49,100 @@ class Collection(Generic[T]):
         return f"Collection({self.type!r}, {self._model!r}, key={self.key!r})"
 
     def insert(self, row: T, *, key: str | None = None, headers: Message | None = None) -> Message:
-        """The event that a row is new. Raises InvalidRowError, as all of these."""
+        """Build an event that inserts a row.
+
+        Args:
+            row: The new row.
+            key: The row's key. Defaults to the value of its primary key field.
+            headers: Extra event headers.
+
+        Returns:
+            The event, for ``StreamDB.write`` or ``Stream.append``.
+
+        Raises:
+            InvalidRowError: The row does not match the model, or it has no key.
+        """
         return self._written("insert", row, key, None, headers)
 
     def update(
         self, row: T, *, key: str | None = None, old: T | None = None, headers: Message | None = None
     ) -> Message:
-        """The event that a row is another one now."""
+        """Build an event that updates a row.
+
+        Args:
+            row: The new value of the row.
+            key: The row's key. Defaults to the value of its primary key field.
+            old: The previous value, which is stored as ``old_value``. It is not compared with the current row.
+            headers: Extra event headers.
+
+        Returns:
+            The event, for ``StreamDB.write`` or ``Stream.append``.
+
+        Raises:
+            InvalidRowError: ``row`` or ``old`` does not match the model, or the row has no key.
+        """
         return self._written("update", row, key, old, headers)
 
     def upsert(self, row: T, *, key: str | None = None, headers: Message | None = None) -> Message:
-        """The event that a row is this, be it new or not."""
+        """Build an event that inserts a row, or updates it if it exists.
+
+        Args:
+            row: The new value of the row.
+            key: The row's key. Defaults to the value of its primary key field.
+            headers: Extra event headers.
+
+        Returns:
+            The event, for ``StreamDB.write`` or ``Stream.append``.
+
+        Raises:
+            InvalidRowError: The row does not match the model, or it has no key.
+        """
         return self._written("upsert", row, key, None, headers)
 
     def delete(self, row: T | str, *, headers: Message | None = None) -> Message:
-        """The event that a row is gone, by itself or by its key."""
+        """Build an event that deletes a row.
+
+        Args:
+            row: The row's key, or the row itself, which is then stored as ``old_value``.
+            headers: Extra event headers.
+
+        Returns:
+            The event, for ``StreamDB.write`` or ``Stream.append``.
+
+        Raises:
+            InvalidRowError: The row does not match the model, or it has no key.
+        """
         if isinstance(row, str):
             return change("delete", self.type, row, headers=headers)
         plain = self._plain(row, "delete")
         return change("delete", self.type, self._key_of(plain, None), None, plain, headers)
 
     def after(self, before: Any, key: str, value: Any) -> T:
-        """What a row is after an event with this value; ``before``: what it was, or ``GONE``.
+        """Merge an event's value into a row. Fields that the value omits are kept.
 
-        The key of the event is that of the row, whatever the value says. A value may be JSON, as ``msgspec.Raw``: rows
-        that msgspec makes are made of it without a dictionary between, as long as nothing of ``before`` stays.
+        Args:
+            before: The current row, or ``rows.GONE`` if there is none.
+            key: The event's key. It overrides the primary key field of ``value``.
+            value: The event's value, either decoded or as ``msgspec.Raw``. A raw value is decoded directly to a
+                dataclass or struct if no field of the current row has to be kept.
+
+        Returns:
+            The new row.
 
         Raises:
-            InvalidRowError: it is none of this collection.
+            InvalidRowError: The result does not match the model.
         """
         if type(value) is msgspec.Raw:
             if self._decode is not None and (before is GONE or self._is_whole):
                 try:
                     row: T | None = self._decode(value)
-                except Exception:  # Below it is said what is wrong.
+                except Exception:  # The slow path below reports the error.
                     row = None
                 if row is not None and str(getattr(row, self.key)) == key:
                     return row
             value = msgspec.json.decode(value)
         if type(value) is not dict:
-            raise InvalidRowError("its value is no object")
+            raise InvalidRowError("value is not a JSON object")
         if before is not GONE and (self._all is None or not self._all <= value.keys()):
             value = {**model_adapters.plain(before), **value}
         if str(value.get(self._key)) != key:
@@ -88,17 +150,34 @@ class Collection(Generic[T]):
         return self.read(value)
 
     def read(self, value: Any) -> T:
-        """A row out of JSON. Raises InvalidRowError."""
+        """Validate a JSON value and convert it to a row.
+
+        Args:
+            value: A decoded JSON object.
+
+        Returns:
+            An instance of the model.
+
+        Raises:
+            InvalidRowError: The value does not match the model.
+        """
         try:
             row: T = self._read(value)
-        except Exception as error:  # A function of a user may raise anything.
+        except Exception as error:  # A user-supplied model function may raise any exception.
             raise InvalidRowError(model_adapters.words(error)) from error
         if row is None:
-            raise InvalidRowError("its model says None")
+            raise InvalidRowError("the model function returned None")
         return row
 
     def plain(self, row: T) -> Any:
-        """A row as JSON has it."""
+        """Convert a row to its JSON form.
+
+        Args:
+            row: An instance of the model.
+
+        Returns:
+            A JSON-serializable value with all fields, including those that have their default value.
+        """
         return model_adapters.plain(row)
 
     def _written(self, operation: Any, row: T, key: str | None, old: T | None, headers: Message | None) -> Message:
@@ -117,12 +196,12 @@ class Collection(Generic[T]):
     def _key_of(self, plain: Any, key: str | None) -> str:
         found = key if key is not None else plain.get(self._key) if isinstance(plain, dict) else None
         if found is None or found == "":
-            raise InvalidRowError(f"a row of {self.type} has no {self.key}, which it is known by: give key=")
+            raise InvalidRowError(f"{self.type} row has no value for its key field {self.key!r}; set it or pass key=")
         return str(found)
 
 
 class StateSchema:
-    """The collections of a stream, as attributes of a class.
+    """The base class for schemas. Declare each collection of the stream as a class attribute.
 
     ::
 
@@ -132,14 +211,16 @@ class StateSchema:
     """
 
     collections: ClassVar[Mapping[str, Collection[Any]]] = {}
-    """By name."""
+    """The collections, by attribute name. Their types must be unique."""
 
     def __init_subclass__(cls) -> None:
-        found = {name: each for base in reversed(cls.__mro__) for name, each in vars(base).items() if _is_one(each)}
-        types = [each.type for each in found.values()]
-        if twice := {each for each in types if types.count(each) > 1}:
-            raise TypeError(f"{cls.__name__} has two collections of type {', '.join(sorted(twice))}")
-        cls.collections = found
+        collections = {
+            name: value for base in reversed(cls.__mro__) for name, value in vars(base).items() if _is_one(value)
+        }
+        types = [collection.type for collection in collections.values()]
+        if duplicates := {type_ for type_ in types if types.count(type_) > 1}:
+            raise TypeError(f"{cls.__name__} has more than one collection of type {', '.join(sorted(duplicates))}")
+        cls.collections = collections
 
 
 def _is_one(value: object) -> bool:

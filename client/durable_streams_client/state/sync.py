@@ -1,5 +1,6 @@
-"""The same for programs without an event loop: rows that a thread keeps up to date.
+"""A blocking ``StreamDB`` for programs without an event loop. The client's background thread updates the rows.
 
+::
     from durable_streams_client.state.sync import StreamDB
     from durable_streams_client.sync import Client
 
@@ -7,8 +8,7 @@
         db.write(Room.users.upsert(User("kyle", online=True)))
         print(db[Room.users]["kyle"])
 
-Names and arguments are those of ``durable_streams_client.state``. What is called back (``subscribe``, ``live``,
-``on_problem``) is called in that thread, and must not wait.
+Methods and arguments match ``durable_streams_client.state``. Callbacks run in the background thread and must not block.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class Rows(Mapping[str, T], Generic[T]):
-    """See ``durable_streams_client.state.Rows``."""
+    """A live, read-only mapping from keys to rows. Iteration uses a snapshot, so concurrent changes are safe."""
 
     def __init__(self, loop: LoopThread, inner: InnerRows[T]) -> None:
         self._loop, self._inner = loop, inner
@@ -45,24 +45,50 @@ class Rows(Mapping[str, T], Generic[T]):
         return self._loop.call(lambda: len(self._inner))
 
     def items(self) -> Any:
-        """Keys and rows, of one moment."""
+        """Take a snapshot of the keys and rows.
+
+        Returns:
+            The ``(key, row)`` pairs. Later changes do not affect them.
+        """
         return self._loop.call(self._inner.items)
 
     def values(self) -> Any:
-        """All rows, of one moment."""
+        """Take a snapshot of the rows.
+
+        Returns:
+            The rows. Later changes do not affect them.
+        """
         return self._loop.call(self._inner.values)
 
     def where(self, fits: Callable[[T], bool]) -> list[T]:
-        """Those that fit."""
+        """Filter the current rows.
+
+        Args:
+            fits: A function that returns true for the rows to include.
+
+        Returns:
+            The matching rows.
+        """
         return [each for each in self.values() if fits(each)]
 
     def subscribe(self, told: Listener[T], *, initial: bool = False) -> Watch:
-        """See ``durable_streams_client.state.Rows.subscribe``."""
+        """Call a function whenever rows change, starting immediately.
+
+        Args:
+            told: A function that receives the changes of one or more appends. It must not block.
+            initial: First call it with all existing rows, as inserts.
+
+        Returns:
+            A handle that stops the calls when it is closed or its ``with`` block ends.
+        """
         return _there(self._loop, lambda: self._inner.subscribe(told, initial=initial))
 
 
 class StreamDB:
-    """See ``durable_streams_client.state.StreamDB``."""
+    """A live view of a stream's rows, grouped into the collections of a schema.
+
+    Entering the context loads all existing rows. Later appends are applied as they arrive, each one atomically.
+    """
 
     def __init__(
         self,
@@ -72,6 +98,19 @@ class StreamDB:
         checkpoint: bytes | None = None,
         on_problem: OnProblem = lambda _: None,
     ) -> None:
+        """Configure the database. It reads nothing until it is entered.
+
+        Args:
+            stream: A JSON stream of State events.
+            schema: The collections to materialize. Events of other types are ignored.
+            checkpoint: The result of an earlier ``export`` with the same stream and schema. Reading resumes from its
+                offset.
+            on_problem: A function that is called for each message that is not a valid event, or whose value does not
+                match its collection's model. Such messages are skipped.
+
+        Raises:
+            ValueError: The checkpoint is invalid or does not match the schema.
+        """
         self._loop = stream.loop
         self._inner = db.StreamDB(stream.inner, schema, checkpoint=checkpoint, on_problem=on_problem)
 
@@ -79,23 +118,60 @@ class StreamDB:
         return Rows(self._loop, self._inner[collection])
 
     def write(self, *events: Message, timeout_s: float = 5.0) -> str:
-        """See ``durable_streams_client.state.StreamDB.write``."""
+        """Append events as one atomic transaction, and wait until its changes are visible in this database.
+
+        Args:
+            events: Events created by a collection's ``insert``, ``update``, ``upsert`` or ``delete``, or ``RESET``.
+            timeout_s: How long to wait for the transaction to be read back, in seconds. The append itself uses the
+                client's timeout.
+
+        Returns:
+            The transaction ID.
+
+        Raises:
+            ClientClosedError: The database is not reading the stream. Nothing was written.
+            NotSeenError: The transaction was committed, but was not read back in time. Do not repeat it.
+            OutcomeUnknownError: The transaction was not read back, and may or may not have been committed.
+            DurableStreamError: The append failed; see ``Stream.append``.
+        """
         return self._loop.run(self._inner.write(*events, timeout_s=timeout_s))
 
     def seen(self, txid: str, *, timeout_s: float = 5.0) -> None:
-        """See ``durable_streams_client.state.StreamDB.seen``."""
+        """Wait until a transaction's changes are visible in this database.
+
+        Args:
+            txid: The transaction ID, as returned by ``write`` or set in an event's ``txid`` header. Only the last
+                10,000 observed IDs are remembered.
+            timeout_s: How long to wait, in seconds.
+
+        Raises:
+            NotSeenError: The timeout expired, or the database has stopped reading the stream.
+        """
         self._loop.run(self._inner.seen(txid, timeout_s=timeout_s))
 
     def live(self, query: Callable[[], T], told: Callable[[T], None]) -> Watch:
-        """See ``durable_streams_client.state.StreamDB.live``."""
+        """Call a function with the result of a query, now and whenever the result changes.
+
+        Args:
+            query: A function that computes a result from the rows. It runs again after every change.
+            told: A function that receives the result. It must not block. A ``Rows`` or ``Index`` result is passed as a
+                ``dict`` snapshot.
+
+        Returns:
+            A handle that stops the calls when it is closed or its ``with`` block ends.
+        """
         return _there(self._loop, lambda: self._inner.live(query, told))
 
     def export(self) -> bytes:
-        """See ``durable_streams_client.state.StreamDB.export``."""
+        """Serialize the committed rows and the current offset. Optimistic changes are not included.
+
+        Returns:
+            A checkpoint, to pass as ``checkpoint`` to a later ``StreamDB``.
+        """
         return self._loop.call(self._inner.export)
 
     def close(self) -> None:
-        """See ``durable_streams_client.state.StreamDB.aclose``."""
+        """Stop reading the stream. The rows remain readable, and pending waits for transactions fail."""
         self._loop.run(self._inner.aclose())
 
     def __enter__(self) -> Self:
@@ -109,6 +185,6 @@ class StreamDB:
 
 
 def _there(loop: LoopThread, begin: Callable[[], Watch]) -> Watch:
-    """Something that begins and ends in the thread of the rows."""
+    """Register a callback in the background thread, and return a handle that also unregisters it there."""
     watch = loop.call(begin)
     return Watch(lambda: loop.call(watch.close))

@@ -125,7 +125,8 @@ class ActiveLease:
         except DurableStreamError as error:
             log.warning(
                 "lease heartbeat failed",
-                extra={"fields": {"subscription": self.claim.subscription, "error": str(error)}},
+                exc_info=error,
+                extra={"fields": {"subscription": self.claim.subscription}},
             )
             if _now() - self._renewed_s >= self.claim.lease_s:
                 self.lost.set()  # The lease has expired, even though no server could confirm it.
@@ -320,13 +321,13 @@ class Worker:
         except (WorkLostError, SubscriptionNotFoundError) as error:
             if self._lease is None:
                 raise
-            log.warning("worker lost its lease", extra={"fields": {"worker": self.name, "error": str(error)}})
+            log.warning("worker lost its lease", exc_info=error, extra={"fields": {"worker": self.name}})
             self._drop_lease()
         except DurableStreamError as error:
             if not (error.retryable or error.maybe_applied):
                 raise
             wait_s = self._backoff.wait_s(getattr(error, "retry_after_s", 0.0))
-            log.warning("worker request failed; retrying", extra={"fields": {"worker": self.name, "error": str(error)}})
+            log.warning("worker request failed; retrying", exc_info=error, extra={"fields": {"worker": self.name}})
             await asyncio.sleep(wait_s)
         else:
             self._backoff.reset()
@@ -452,7 +453,8 @@ class Worker:
                 raise
             log.warning(
                 "failed to release lease; it will expire",
-                extra={"fields": {"worker": self.name, "error": str(failure)}},
+                exc_info=failure,
+                extra={"fields": {"worker": self.name}},
             )
 
 

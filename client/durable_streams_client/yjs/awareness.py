@@ -1,4 +1,4 @@
-"""Who else is at a document, and what they say of themselves: names, colours, cursors."""
+"""Synchronization of Yjs awareness: the names, colors and cursors of a document's participants."""
 
 import asyncio
 import logging
@@ -17,17 +17,20 @@ from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, AppendRequest, Token
 
 GATHER_S = 0.02
-"""What changes within this time is said once."""
+"""Local changes within this time are sent as one update."""
 AGAIN_S = 1.0
 LIMIT_S = 5.0
 LEAVE_S = 1.0
-"""For so long it is tried to say that one leaves; else he is forgotten after half a minute."""
+"""The timeout for announcing a departure. If that fails, peers expire this participant after 30 seconds."""
 
 log = logging.getLogger(__name__)
 
 
 class Presence:
-    """Of one who is there. What is lost is said again: ``Awareness`` renews what it says every fifteen seconds."""
+    """The connection of one ``Awareness`` to the server.
+
+    Lost updates are tolerated, because ``Awareness`` rebroadcasts its local state every 15 seconds.
+    """
 
     def __init__(
         self,
@@ -44,9 +47,9 @@ class Presence:
         self._some = asyncio.Event()
 
     async def run(self) -> None:
-        """Say who this is, and hear of the others, until cancelled; then say that this one leaves."""
+        """Send the local state and receive remote states until cancelled, and then announce the departure."""
         watching = self._awareness.observe(self._changed)
-        # Nobody takes what is said for the first time of all.
+        # Advance the clock, because peers ignore an update with clock 0.
         self._guard(lambda: self._awareness.set_local_state(self._awareness.get_local_state()))
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -61,27 +64,27 @@ class Presence:
         await self._transport.aclose()
 
     async def _leave(self) -> None:
-        """Afterwards nobody is known to be there, and this one says the same of itself when it comes back."""
+        """Announce the departure and remove the remote states. The local state is kept for a later connection."""
         awareness, state = self._awareness, self._awareness.get_local_state()
         self._guard(lambda: awareness.set_local_state(None))
         try:
             async with asyncio.timeout(LEAVE_S):
                 await self._tell()
         except (DurableStreamError, TimeoutError) as error:
-            log.info("nobody was told who leaves %s: %s", self._name, error)
+            log.info("failed to announce departure", exc_info=error, extra={"fields": {"document": self._name}})
         self._guard(lambda: awareness.set_local_state(state))
         others = [each for each in awareness.states if each != awareness.client_id]
         self._guard(lambda: awareness.remove_awareness_states(others, "left"))
 
     def _guard(self, change: Callable[[], object]) -> None:
-        """Whatever others say, and whoever is told of it, it ends nobody's presence."""
+        """Change the awareness and log any exception, so that a bad update or observer cannot stop this task."""
         try:
             change()
         except Exception:
-            log.exception("somebody who was told who is at %s failed", self._name)
+            log.exception("failed to apply awareness update", extra={"fields": {"document": self._name}})
 
     def _changed(self, topic: str, event: tuple[dict[str, Any], Any]) -> None:
-        if topic == "update" and (event[1] == "local" or event[0]["added"]):  # Who just came has not heard of this one.
+        if topic == "update" and (event[1] == "local" or event[0]["added"]):  # A new peer needs the local state.
             self._some.set()
 
     async def _say(self) -> None:
@@ -92,11 +95,15 @@ class Presence:
             try:
                 await self._tell()
             except DurableStreamError as error:
-                log.info("nobody was told who is at %s: %s", self._name, error)
+                log.info(
+                    "failed to send awareness update; retrying",
+                    exc_info=error,
+                    extra={"fields": {"document": self._name}},
+                )
                 self._some.set()
                 await asyncio.sleep(AGAIN_S)
             except Exception:
-                log.exception("what is said at %s cannot be sent", self._name)
+                log.exception("failed to send awareness update", extra={"fields": {"document": self._name}})
 
     async def _tell(self) -> None:
         said = frames.frame(self._awareness.encode_awareness_update([self._awareness.client_id]))
@@ -106,11 +113,15 @@ class Presence:
         while True:
             try:
                 async for page in self._transport.follow(self._name, START, 0):
-                    with suppress(ValueError):  # Anybody may say what is no presence. The others say theirs again soon.
+                    with suppress(ValueError):  # Any client can send malformed data. Peers resend their states soon.
                         for each in frames.split(page.data):
                             self._guard(partial(self._awareness.apply_awareness_update, each, "remote"))
             except DurableStreamError as error:
-                log.info("nobody is heard at %s: %s", self._name, error)
+                log.info(
+                    "failed to read awareness updates; retrying",
+                    exc_info=error,
+                    extra={"fields": {"document": self._name}},
+                )
             await asyncio.sleep(AGAIN_S)
 
     async def _renew(self) -> None:
@@ -119,12 +130,12 @@ class Presence:
             try:
                 await awareness.start()
             except RuntimeError:
-                return  # Whoever uses this one has started it.
+                return  # The application has already started this Awareness.
             except asyncio.CancelledError:
                 with suppress(RuntimeError):
-                    await awareness.stop()  # Else it can never be started again.
+                    await awareness.stop()  # Otherwise it could never be started again.
                 raise
             except Exception:
-                log.exception("somebody who was told who is at %s failed", self._name)
+                log.exception("awareness observer failed", extra={"fields": {"document": self._name}})
                 with suppress(RuntimeError):
                     await awareness.stop()

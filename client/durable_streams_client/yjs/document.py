@@ -1,4 +1,4 @@
-"""One document, read and changed now and then: for agents that do not stay."""
+"""One-off reads and edits of a Yjs document, and the stream helpers that ``YjsProvider`` shares."""
 
 import asyncio
 import logging
@@ -22,16 +22,19 @@ from durable_streams_client.yjs.updates import Placing, joined
 BINARY = "application/octet-stream"
 AGAIN_S = 0.5
 TRY_S, PATIENCE_S = 10.0, 20.0
-"""After so long without an answer a call is said to have failed; and after so long no other one is made."""
+"""The timeout of one attempt, and the time after which no further attempt is started."""
 MOST_BYTES = 1 << 20
-"""Of updates that are sent together."""
+"""The maximum total size of the updates in one append. A larger update is sent alone."""
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
 class YjsDocument:
-    """See ``YjsProvider`` for the arguments. Each call gives up after half a minute without the cluster."""
+    """A handle for occasional reads and edits of a document, without live synchronization.
+
+    Each request is retried for about 30 seconds while the cluster is unavailable. Use ``YjsProvider`` to stay in sync.
+    """
 
     def __init__(
         self,
@@ -42,11 +45,32 @@ class YjsDocument:
         headers: RequestHeaders | None = None,
         tls: Tls | None = None,
     ) -> None:
+        """Configure the handle. Connections are opened on first use.
+
+        Args:
+            base_url: The URL of the Yjs service, ``http(s)://HOST/v1/yjs/SERVICE``, as used by browsers.
+            name: The document name.
+            token: A bearer token, or a function that returns one; see ``Client``.
+            headers: Extra headers for every request, or a function that returns them.
+            tls: The CA and client certificate. If None, ``https://`` URLs use the system's CAs.
+
+        Raises:
+            ValueError: The URL, the token or a header is invalid.
+            OSError: A TLS file cannot be read.
+        """
         self._client = Client(url_of(base_url), token=token, headers=headers, tls=tls, timeout_s=TRY_S)
         self._stream = self._client.stream(name, content_type=BINARY)
 
     async def read(self) -> Doc[Any]:
-        """All that is in it now. Raises StreamNotFoundError: there is none, ``create`` it."""
+        """Download the current document.
+
+        Returns:
+            A local copy. Changes to it are not sent to the server.
+
+        Raises:
+            StreamNotFoundError: The document does not exist; call ``create`` first.
+            DurableStreamError: A read was rejected, or the cluster stayed unavailable.
+        """
         doc: Doc[Any] = Doc()
         placing = Placing(doc)
         async for page in all_pages(self._stream, PATIENCE_S):
@@ -55,9 +79,16 @@ class YjsDocument:
 
     @asynccontextmanager
     async def edit(self) -> AsyncIterator[Doc[Any]]:
-        """Change it: what the block did is stored when this ends; if it raises, nothing is.
+        """Download the document, and store the changes made to it when the ``async with`` block ends.
 
-        Others may change it meanwhile: all of it comes together. Raises StreamNotFoundError: there is none.
+        If the block raises, nothing is stored. Concurrent edits by other clients are merged.
+
+        Yields:
+            A local copy to modify.
+
+        Raises:
+            StreamNotFoundError: The document does not exist; call ``create`` first.
+            DurableStreamError: A request was rejected, or the cluster stayed unavailable.
         """
         doc, made = await self.read(), list[bytes]()
 
@@ -71,11 +102,15 @@ class YjsDocument:
             await store(self._stream, batch, PATIENCE_S)
 
     async def create(self) -> None:
-        """See to it that it is there."""
+        """Create the document if it does not exist.
+
+        Raises:
+            DurableStreamError: The document could not be created, and was not found to exist.
+        """
         await ensure(self._stream, PATIENCE_S)
 
     async def aclose(self) -> None:
-        """Close the connections."""
+        """Close all connections."""
         await self._client.aclose()
 
     async def __aenter__(self) -> Self:
@@ -86,14 +121,14 @@ class YjsDocument:
 
 
 def url_of(base_url: str) -> str:
-    """Below which documents are. Raises ValueError: it is no URL."""
+    """Return the base URL of a service's documents. Raises ValueError unless ``base_url`` is an HTTP(S) URL."""
     if not base_url.startswith(("http://", "https://")):
-        raise ValueError(f"{base_url!r} is no URL: write http(s)://HOST/v1/yjs/SERVICE")
+        raise ValueError(f"invalid Yjs base URL {base_url!r}: expected http(s)://HOST/v1/yjs/SERVICE")
     return f"{base_url.rstrip('/')}/docs"
 
 
 async def ensure(stream: Stream, patience_s: float = inf) -> None:
-    """See to it that a document is there. Whoever may not make it may use the one that there is."""
+    """Create a document if it is missing. A client without permission to create may use an existing one."""
     try:
         await insist(partial(stream.create, content_type=BINARY), patience_s)
     except DurableStreamError as refused:
@@ -104,7 +139,7 @@ async def ensure(stream: Stream, patience_s: float = inf) -> None:
 
 
 async def all_pages(stream: Stream, patience_s: float = inf) -> AsyncIterator[Page]:
-    """What is there now, perhaps in an empty page."""
+    """Yield the pages from the start to the current tail. An empty document yields one empty page."""
     offset, more = START, True
     while more:
         page = await insist(partial(stream.read, offset), patience_s)
@@ -113,7 +148,7 @@ async def all_pages(stream: Stream, patience_s: float = inf) -> AsyncIterator[Pa
 
 
 def batches(updates: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    """In order, as many at a time as are sent together."""
+    """Split updates, in order, into batches of at most ``MOST_BYTES``."""
     begin = size = 0
     for at, update in enumerate(updates):
         if at > begin and size + len(update) > MOST_BYTES:
@@ -125,12 +160,16 @@ def batches(updates: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
 
 
 async def store(stream: Stream, updates: Sequence[bytes], patience_s: float = inf) -> None:
-    """Append updates, again until it is known that they are there: twice does no harm."""
+    """Append updates, retrying even after ambiguous failures, because Yjs updates are idempotent."""
     await insist(partial(stream.append, frames.frame(joined(updates))), patience_s)
 
 
 async def insist(ask: Callable[[], Awaitable[T]], patience_s: float) -> T:
-    """Ask until there is an answer, however long nobody can be reached. Raises DurableStreamError: it is final."""
+    """Call ``ask``, retrying transient and ambiguous failures for ``patience_s`` seconds.
+
+    Raises:
+        DurableStreamError: The failure is permanent, or the time has expired.
+    """
     loop = asyncio.get_running_loop()
     until_s, complained = loop.time() + patience_s, False
     while True:
@@ -140,6 +179,6 @@ async def insist(ask: Callable[[], Awaitable[T]], patience_s: float) -> T:
             if not (error.retryable or error.maybe_applied) or loop.time() >= until_s:
                 raise
             if not complained:
-                log.warning("%s; it is tried again", error)
+                log.warning("Yjs request failed; retrying", exc_info=error)
                 complained = True
         await asyncio.sleep(AGAIN_S)

@@ -1,4 +1,4 @@
-"""Keeps a document the same as everybody else's, for as long as it is open."""
+"""Live synchronization of a local Yjs document with the server."""
 
 import asyncio
 import logging
@@ -21,20 +21,20 @@ from durable_streams_client.yjs.document import BINARY, TRY_S, all_pages, batche
 from durable_streams_client.yjs.updates import Placing, missing
 
 LINGER_S = 0.005
-"""What is changed within this time is sent together."""
+"""Local updates within this time are sent as one batch."""
 EMPTY = b"\0"
-"""The state of a document in which nobody wrote anything."""
+"""The state vector of an empty document."""
 LEAVE_S = 5.0
-"""For so long the end waits for what is not stored yet."""
+"""How long closing waits for unsent updates."""
 
 log = logging.getLogger(__name__)
 
 
 class YjsProvider:
-    """Sends what changes in a document, and gives it what others change: ``async with``, or ``open`` and ``aclose``.
+    """A Yjs provider: it sends a document's local updates to the server and applies remote updates.
 
-    What is changed while nobody can be reached is sent as soon as somebody can; so is what the document had before this
-    was opened, and the server has not.
+    Use it with ``async with``, or call ``open`` and ``aclose``. Changes made while the cluster is unreachable are sent
+    when it is available again. Content that the document already had and that the server lacks is also sent.
     """
 
     def __init__(
@@ -48,17 +48,22 @@ class YjsProvider:
         headers: RequestHeaders | None = None,
         tls: Tls | None = None,
     ) -> None:
-        """Nothing is asked yet.
+        """Configure the provider. It sends no request until it is opened.
 
         Args:
-            doc: is changed on the event loop on which this was opened, by whoever wants to. What comes from others has
-                the origin ``merging.OTHERS``.
-            base_url: ``http(s)://HOST/v1/yjs/SERVICE``, as browsers have it.
-            name: of the document; it is made if it is not there.
-            awareness: who else is there, and what they say of themselves; None: nobody is told of this one.
-            token: see ``Client``.
-            headers: see ``Client``.
-            tls: see ``Client``.
+            doc: The document. Modify it only on the event loop that opens the provider. Remote updates are applied in
+                transactions with the origin ``"durable-streams"``.
+            base_url: The URL of the Yjs service, ``http(s)://HOST/v1/yjs/SERVICE``, as used by browsers.
+            name: The document name. The document is created if it does not exist.
+            awareness: The awareness state (names and cursors, for example) to synchronize. If None, other participants
+                do not see this one.
+            token: A bearer token, or a function that returns one; see ``Client``.
+            headers: Extra headers for every request, or a function that returns them.
+            tls: The CA and client certificate. If None, ``https://`` URLs use the system's CAs.
+
+        Raises:
+            ValueError: The URL, the token or a header is invalid.
+            OSError: A TLS file cannot be read.
         """
         self._doc = doc
         url = url_of(base_url)
@@ -70,30 +75,38 @@ class YjsProvider:
         self._unsent: list[bytes] = []
         self._some = asyncio.Event()
         self._current = False
-        """All that was there when this was opened has come."""
+        """True once the initial download has finished."""
         self._offset: Offset = START
         self._moved = asyncio.Event()
-        """Something came, was stored, or ended."""
+        """An event that is set when updates are applied or stored, and when the provider stops."""
         self._watching: Any = None
         self._running: asyncio.Task[None] | None = None
         self._error: BaseException | None = None
-        """Why it ended by itself."""
+        """The exception that stopped synchronization, if any."""
         self._closing: asyncio.Task[None] | None = None
 
     def open(self) -> None:
-        """Begin; on a running event loop. Raises ClientClosedError: it was closed, and another one has to be made."""
+        """Start synchronizing in the background. Requires a running event loop. Repeated calls have no effect.
+
+        Raises:
+            ClientClosedError: The provider was closed. It cannot be reopened.
+        """
         if self._closing is not None:
-            raise ClientClosedError("this provider was closed: make another one")
+            raise ClientClosedError("the provider is closed; create a new one")
         if self._running is None:
             self._watching = self._doc.observe(self._changed)
             self._running = asyncio.create_task(self._run())
             self._running.add_done_callback(self._ended)
 
     async def synced(self) -> None:
-        """Return when the document has all that others had stored before, and all that was changed here is stored.
+        """Wait until all local changes are stored, and all remote changes committed before this call are applied.
+
+        There is no timeout: this keeps waiting while the cluster is unavailable.
 
         Raises:
-            DurableStreamError: that will never be, as of a document that was deleted, or that this may not change.
+            ClientClosedError: The provider is not open.
+            DurableStreamError: Synchronization failed permanently, for example because the document was deleted or the
+                client may not write to it.
         """
         await self._until(self._is_stored)
         self._check()
@@ -101,20 +114,21 @@ class YjsProvider:
         await self._until(lambda: self._offset >= end)
 
     async def aclose(self) -> None:
-        """End. Waits up to five seconds for what is not stored yet.
+        """Stop synchronizing and close all connections. Waits up to 5 seconds for unsent changes.
 
         Raises:
-            DurableStreamError: some of what was changed here could not be stored.
+            DurableStreamError: Some local changes could not be stored.
         """
-        if self._closing is None:  # In a task of its own: whoever is called off while he waits leaves nothing open.
+        if self._closing is None:  # Use a separate task, so that cleanup completes even if the caller is cancelled.
             self._closing = asyncio.create_task(self._close())
         await asyncio.shield(self._closing)
 
     async def ended(self) -> None:
-        """Return when it is closed.
+        """Wait until the provider is closed or fails.
 
         Raises:
-            DurableStreamError: why it ended by itself, as when the document was deleted, or a token has expired.
+            DurableStreamError: Synchronization failed permanently, for example because the document was deleted or the
+                token expired.
         """
         with suppress(ClientClosedError):
             await self._until(lambda: False)
@@ -131,7 +145,10 @@ class YjsProvider:
         except DurableStreamError as lost:
             if error is None:
                 raise
-            log.warning("%s", lost)  # What the block raised comes first.
+            # The exception from the block takes precedence.
+            log.warning(
+                "failed to close Yjs provider", exc_info=lost, extra={"fields": {"document": self._stream.path}}
+            )
 
     async def _close(self) -> None:
         try:
@@ -139,7 +156,7 @@ class YjsProvider:
                 if self._running is not None:
                     await self._until(lambda: self._is_stored() or self._doc.get_state() == EMPTY)
         except TimeoutError:
-            raise UnavailableError(f"not all changes of {self._stream.path} could be stored") from None
+            raise UnavailableError(f"timed out while storing local changes of document {self._stream.path!r}") from None
         finally:
             running, self._running = self._running, None
             if running is not None:
@@ -153,9 +170,7 @@ class YjsProvider:
     def _ended(self, running: asyncio.Task[None]) -> None:
         if not running.cancelled():
             self._error = running.exception()
-            known = isinstance(self._error, DurableStreamError)
-            why = None if known else self._error
-            log.error("the document %s is no longer kept the same: %s", self._stream.path, self._error, exc_info=why)
+            log.error("Yjs provider failed", exc_info=self._error, extra={"fields": {"document": self._stream.path}})
         self._moved.set()
 
     async def _until(self, holds: Callable[[], bool]) -> None:
@@ -168,7 +183,7 @@ class YjsProvider:
         if self._error is not None:
             raise self._error
         if self._running is None:
-            raise ClientClosedError("this provider is not open")
+            raise ClientClosedError("the provider is not open")
 
     def _is_stored(self) -> bool:
         return self._current and not self._unsent
@@ -199,7 +214,7 @@ class YjsProvider:
                 tasks.create_task(self._write())
                 if self._presence is not None:
                     tasks.create_task(self._presence.run())
-        except ExceptionGroup as errors:  # One of them ends all.
+        except ExceptionGroup as errors:  # The first failure cancels the other tasks.
             raise errors.exceptions[0] from None
 
     async def _follow(self) -> None:
@@ -210,8 +225,8 @@ class YjsProvider:
         self._is_placing = True
         try:
             self._placing.place(frames.split(data))
-        except ExceptionGroup:  # So pycrdt reports callbacks that raised, when the updates are in.
-            log.exception("what observes the document %s failed", self._stream.path)
+        except ExceptionGroup:  # pycrdt reports observer exceptions this way, after it has applied the updates.
+            log.exception("document observer failed", extra={"fields": {"document": self._stream.path}})
         finally:
             self._is_placing = False
         self._offset = upto

@@ -1,7 +1,7 @@
-"""Updates in whatever order they come, and what one document lacks of another. Nothing else here knows pycrdt's faults.
+"""Out-of-order application of Yjs updates, and document diffs. All pycrdt workarounds are in this module.
 
-Of updates in any order, half the documents lacked something (pycrdt 0.14): what cannot be placed yet is never left to
-the document, but merged with what comes next.
+With pycrdt 0.14, applying updates in random order left half of the test documents incomplete. An update with missing
+dependencies is therefore never left pending inside the document. It is kept here and merged with the next updates.
 """
 
 from collections.abc import Sequence
@@ -12,30 +12,30 @@ from pycrdt import Doc, Transaction, get_update, merge_updates
 from durable_streams_client._internal.lib0 import read_number
 
 NOTHING = b"\0\0"
-"""Neither writing nor deletions."""
+"""An update without insertions or deletions."""
 OTHERS = "durable-streams"
-"""The origin of what others wrote: so that nobody undoes it with what is his own."""
+"""The transaction origin of remote updates, which keeps them out of the local undo history."""
 AT_A_TIME = 100
-"""To merge takes the square of how many there are."""
+"""The number of updates per merge call. The cost of a call is quadratic in that number."""
 
 
 class Placing:
-    """Gives a document what others wrote, in whatever order that comes."""
+    """A helper that applies remote updates to a document, in whatever order they arrive."""
 
     def __init__(self, doc: Doc[Any]) -> None:
         self._doc = doc
         self._left = b""
-        """What lacks an earlier update, so far."""
+        """The merged updates that still depend on a missing earlier update."""
 
     def place(self, updates: Sequence[bytes]) -> None:
-        """Raises ValueError: one of them cannot be read."""
+        """Apply updates together with the pending ones. Raises ValueError if an update cannot be decoded."""
         if not updates:
             return
         update = joined([self._left, *updates] if self._left else updates)
         try:
             with self._transaction():
                 self._doc.apply_update(update)
-        finally:  # Also when a callback raised, to which the document is shown when it has changed.
+        finally:  # This must also run if an observer raised, because the document has already changed by then.
             state = self._doc.get_state()
             left = get_update(update, state)
             self._left = left if _says_more(left, state) else b""
@@ -43,20 +43,20 @@ class Placing:
     def _transaction(self) -> Transaction:
         try:
             return self._doc.transaction(origin=OTHERS)
-        except RuntimeError:  # The user has one open: it is part of that.
+        except RuntimeError:  # The application has a transaction open, so join it.
             return self._doc.transaction()
 
 
 def missing(doc: Doc[Any], other: Doc[Any]) -> bytes | None:
-    """What another document lacks of this one; None: nothing."""
+    """Return an update with the changes of ``doc`` that ``other`` lacks, or None if there are none."""
     state = other.get_state()
     left = get_update(doc.get_update(), state)
-    # Deletions are always among it: that they are the same is all that can be seen.
+    # A diff always includes the whole delete set, so compare it with the delete set of `other`.
     return None if left in (NOTHING, get_update(other.get_update(), state)) else left
 
 
 def joined(updates: Sequence[bytes]) -> bytes:
-    """One update that has all of these, as they are."""
+    """Merge updates into one, without applying them to a document."""
     while len(updates) > 1:
         groups = [updates[at : at + AT_A_TIME] for at in range(0, len(updates), AT_A_TIME)]
         updates = [merge_updates(*group) for group in groups]
@@ -64,7 +64,7 @@ def joined(updates: Sequence[bytes]) -> bytes:
 
 
 def _clocks(state: bytes) -> dict[int, int]:
-    """How much of what each client wrote is in a document, from its state vector."""
+    """Decode a state vector to the clock of each client."""
     count, at = read_number(state, 0)
     clocks = {}
     for _ in range(count):
@@ -74,10 +74,11 @@ def _clocks(state: bytes) -> dict[int, int]:
 
 
 def _says_more(left: bytes, state: bytes) -> bool:
-    """Whether what is left of an update, for a document in this state, is more than deletions that it did.
+    """Return whether the diff ``left`` has changes that a document with state vector ``state`` could not apply.
 
-    The first number says how many clients' writing is left. If there is none, only deletions follow: of each client
-    so many ranges, and what is deleted may not have been written yet.
+    The first varint is the number of clients with insertions in the diff. If it is zero, only the delete set follows,
+    as a list of ranges per client. A range is pending if it extends past the client's clock, because the deleted
+    content has not arrived yet.
     """
     if left == NOTHING:
         return False

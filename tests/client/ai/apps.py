@@ -1,4 +1,4 @@
-"""Applications for pages, in the test's process, on a node of its own."""
+"""Helpers for testing in-process FastAPI applications against a real node."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -15,7 +15,7 @@ Script = Callable[[Client, str], Awaitable[None]]
 
 
 def play(server: Server, script: Script) -> None:
-    """Run a script with a client of the node and the id of a chat that nobody else has."""
+    """Run a script with a client for the node and a unique chat ID."""
 
     async def main() -> None:
         async with asyncio.timeout(60), Client(f"{LOOPBACK}:{server.ports['grpc']}") as client:
@@ -25,17 +25,17 @@ def play(server: Server, script: Script) -> None:
 
 
 def page(app: FastAPI) -> httpx.AsyncClient:
-    """What asks the application."""
+    """Return an HTTP client that calls the application in-process, in place of a browser."""
     return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://app")
 
 
 class Answer:
-    """One that is said as the test wants."""
+    """A model response whose chunks the test supplies. An exception is raised, and None ends the response."""
 
     def __init__(self) -> None:
         self.said: asyncio.Queue[Any] = asyncio.Queue()
         self.ended = asyncio.Event()
-        """Nobody asks for more."""
+        """An event that is set when iteration ends or is abandoned."""
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         try:
@@ -52,5 +52,5 @@ class Answer:
 
 
 async def messages(client: Client, path: str) -> list[Any]:
-    """All of a stream that was, or will be, closed."""
+    """Return all messages of a stream, waiting until it is closed."""
     return [message async for message in client.stream(path).follow().iter_json()]

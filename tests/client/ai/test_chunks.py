@@ -1,4 +1,4 @@
-"""Whatever yields an answer, as messages."""
+"""Conversion of response sources to chunks."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
@@ -14,7 +14,7 @@ from durable_streams_client.ai.chunks import chunks_of
 
 
 class TextDelta(BaseModel):
-    """As libraries for agents make them."""
+    """A chunk model like those of agent frameworks."""
 
     text: str = Field(serialization_alias="delta")
     provider: str | None = None
@@ -51,5 +51,5 @@ def test_events_may_be_cut_anywhere(cuts: Iterable[int]) -> None:
 def test_what_is_no_chunk_is_named() -> None:
     with pytest.raises(TypeError, match="not int"):
         read(1)
-    with pytest.raises(ValueError, match="has list for data"):
+    with pytest.raises(ValueError, match="must be a JSON object, not list"):
         read("data: []\n\n")

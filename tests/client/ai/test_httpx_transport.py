@@ -1,4 +1,4 @@
-"""Clients on httpx, and on httpx2, whose requests go through the proxy of a node."""
+"""``DurableTransport`` with httpx and httpx2, against the proxy of a real node."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -10,7 +10,7 @@ import httpx
 import httpx2
 import pytest
 
-from durable_streams_client.ai import DurableTransport, FileResumeStore
+from durable_streams_client.ai import DurableTransport, FileResumeStore, httpx_transport
 from tests.support.fake_llm import Model, answer, model
 from tests.support.server_process import LOOPBACK, Server, running
 
@@ -20,7 +20,7 @@ SECRET = "a-secret-for-these-tests"
 
 
 class ProxyServer(Server):
-    """In memory, and may ask any port of this machine."""
+    """A node whose proxy may call any loopback port."""
 
     def environment(self) -> dict[str, str]:
         told = {"DURABLE_STREAMS_PROXY_SECRET": SECRET, "DURABLE_STREAMS_PROXY_ALLOW": f"http://{LOOPBACK}:*"}
@@ -44,7 +44,7 @@ def play(script: Callable[[Model], Awaitable[None]]) -> None:
 
 @pytest.fixture(params=[httpx, httpx2], ids=lambda library: library.__name__)
 def http(request: pytest.FixtureRequest) -> ModuleType:
-    """What a client of a model is on."""
+    """Return the HTTP library under test."""
     library: ModuleType = request.param
     return library
 
@@ -68,7 +68,7 @@ def test_an_answer_comes_as_if_nobody_were_in_between(server: Server, http: Modu
 
 
 def test_a_model_may_think_for_as_long_as_who_asks_wants_to_wait(http: ModuleType) -> None:
-    """It was asked again after 90 s, twice, and each time paid."""
+    """Regression: the transport timed out after 90 s, so the request was repeated and paid for twice more."""
     waits: list[float] = []
 
     def proxy(request: Any) -> Any:
@@ -87,7 +87,7 @@ def test_a_model_may_think_for_as_long_as_who_asks_wants_to_wait(http: ModuleTyp
 
 def test_a_request_with_a_name_is_made_once(server: Server, http: ModuleType, tmp_path: Path) -> None:
     async def script(asked: Model) -> None:
-        for _ in range(2):  # As after a restart.
+        for _ in range(2):  # The second iteration simulates a restart.
             async with client_of(http, server, FileResumeStore(tmp_path)) as client:
                 found = await client.post(f"{asked.url}/20/chat", json={}, headers={"durable-request": "chat/1"})
                 assert found.content == answer(20)
@@ -119,7 +119,7 @@ def test_while_nobody_knows_whether_there_is_an_answer_the_model_is_not_asked(
         async with client_of(http, server, FileResumeStore(tmp_path)) as client:
             await client.post(f"{asked.url}/20/chat", **named)
         async with client_of(http, server, FileResumeStore(tmp_path), Away()) as client:
-            with pytest.raises(http.ReadError, match="cannot be said now: 502"):
+            with pytest.raises(http.ReadError, match="proxy returned HTTP 502"):
                 await client.post(f"{asked.url}/20/chat", **named)
         assert asked.asked == 1
 
@@ -127,21 +127,21 @@ def test_while_nobody_knows_whether_there_is_an_answer_the_model_is_not_asked(
 
 
 def breaking(http: ModuleType, reads: list[str]) -> Any:
-    """A way to the proxy on which every other read finds nobody."""
+    """Return a transport on which every second GET fails to connect."""
 
     class Breaking(http.AsyncHTTPTransport):  # type: ignore[misc, name-defined]
         async def handle_async_request(self, request: Any) -> Any:
             if request.method == "GET":
                 reads.append(request.method)
                 if len(reads) % 2:
-                    raise http.ConnectError("nobody is there")
+                    raise http.ConnectError("connection refused")
             return await super().handle_async_request(request)
 
     return Breaking()
 
 
 def test_a_connection_that_breaks_is_no_end(server: Server, http: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("durable_streams_client.ai.httpx_transport.WAIT_S", 0.001)
+    monkeypatch.setattr(httpx_transport, "WAIT_S", 0.001)
 
     async def script(asked: Model) -> None:
         reads: list[str] = []
@@ -155,7 +155,7 @@ def test_a_connection_that_breaks_is_no_end(server: Server, http: ModuleType, mo
 def test_an_answer_that_is_not_whole_is_an_error(server: Server, http: ModuleType) -> None:
     async def script(asked: Model) -> None:
         async with client_of(http, server) as client:
-            with pytest.raises(http.RemoteProtocolError, match="not whole: error"):
+            with pytest.raises(http.RemoteProtocolError, match="incomplete: error"):
                 await client.post(f"{asked.url}/20/broken", json={})
 
     play(script)

@@ -1,4 +1,4 @@
-"""What the clients of models yield, as chunks for pages. The events are theirs, with what is read of them."""
+"""Conversion of provider events to frontend chunks. The fake events have only the fields that are read."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -26,10 +26,10 @@ COMPLETIONS = [
     completion(content="llo"),
     completion(tool_calls=[call(0, "look", "")]),
     completion(tool_calls=[call(0, None, '{"a"')]),
-    completion(tool_calls=[call(0, None, ":1}", "id-look")]),  # As SGLang says it.
+    completion(tool_calls=[call(0, None, ":1}", "id-look")]),  # SGLang repeats the ID.
     completion(tool_calls=[call(1, "wait", "")]),
     completion("tool_calls"),
-    Event(choices=[]),  # of usage
+    Event(choices=[]),  # A usage event.
 ]
 
 

@@ -1,4 +1,4 @@
-"""Reading through the application."""
+"""Authorization, forwarding and failover of ``ReadProxy``."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -21,7 +21,7 @@ def server() -> Iterator[Server]:
 
 
 async def allow(request: Request, path: str) -> bool:
-    return request.headers.get("who") == path.split("/", maxsplit=1)[0]
+    return request.headers.get("user") == path.split("/", maxsplit=1)[0]
 
 
 def app_of(proxy: ReadProxy) -> FastAPI:
@@ -38,7 +38,7 @@ def test_who_may_reads_as_from_the_cluster(server: Server) -> None:
         end = (await stream.append({"a": 1})).next_offset
         proxy = ReadProxy(server.url, allow)
         async with page(app_of(proxy)) as browser:
-            url, mine = f"/streams/{chat}/%C3%A4%20b", {"who": chat}
+            url, mine = f"/streams/{chat}/%C3%A4%20b", {"user": chat}
             found = await browser.get(url, headers=mine)
             assert (found.status_code, found.json()) == (200, [{"a": 1}])
             assert found.headers["stream-next-offset"] == end
@@ -52,7 +52,7 @@ def test_who_may_reads_as_from_the_cluster(server: Server) -> None:
             assert (waited.status_code, waited.headers["stream-up-to-date"]) == (204, "true")
             assert (await browser.get(f"/streams/{chat}/none", headers=mine)).status_code == 404
             assert (await browser.get(url)).status_code == 403
-            assert (await browser.get(f"/streams/{chat}/../x", headers={"who": "other"})).status_code == 403
+            assert (await browser.get(f"/streams/{chat}/../x", headers={"user": "other"})).status_code == 403
             assert (await browser.delete(url, headers=mine)).status_code == 405
         await proxy.aclose()
 
@@ -70,14 +70,14 @@ def test_a_path_leads_past_nothing() -> None:
 
 
 class Breaking(httpx.AsyncBaseTransport):
-    """A node that dies in the midst of its answer, and one that is well."""
+    """A transport with one healthy host. Every other host fails in the middle of its response."""
 
     def __init__(self, *pieces: bytes) -> None:
         self.pieces = pieces
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        if request.url.host == "well":
-            return httpx.Response(200, content=b"well")
+        if request.url.host == "healthy":
+            return httpx.Response(200, content=b"healthy")
         headers = {"content-type": "text/event-stream"} if "live" in request.url.params else {}
         return httpx.Response(200, headers=headers, stream=self.Body(self))
 
@@ -88,7 +88,7 @@ class Breaking(httpx.AsyncBaseTransport):
         async def __aiter__(self) -> AsyncIterator[bytes]:
             for piece in self.node.pieces:
                 yield piece
-            raise httpx.ReadError("it died")
+            raise httpx.ReadError("connection reset")
 
 
 DATA, CONTROL = b"event: data\ndata:1\n\n", b'event: control\ndata:{"streamNextOffset":"1"}\n\n'
@@ -96,17 +96,17 @@ DATA, CONTROL = b"event: data\ndata:1\n\n", b'event: control\ndata:{"streamNextO
 
 @pytest.mark.parametrize("cut", range(1, len(DATA + CONTROL)))
 def test_no_data_is_told_without_its_offset(cut: int) -> None:
-    """The page would read it again."""
+    """Data without its offset would be delivered twice, because the browser resumes from the previous offset."""
 
     async def main() -> None:
         events = DATA + CONTROL
-        proxy = ReadProxy(["http://dying", "http://well"], lambda *_: True)
+        proxy = ReadProxy(["http://dying", "http://healthy"], lambda *_: True)
         proxy._client = httpx.AsyncClient(
             transport=Breaking(b": alive\n\n", events + events[:cut], events[cut:] + DATA)
         )
         async with page(app_of(proxy)) as browser:
             assert (await browser.get("/streams/x?live=sse")).content == b": alive\n\n" + events + events
-            assert (await browser.get("/streams/x")).content == b"well"
+            assert (await browser.get("/streams/x")).content == b"healthy"
 
     asyncio.run(main())
 
@@ -123,21 +123,21 @@ def test_a_cluster_that_is_away_is_no_error_of_the_application() -> None:
 
 
 def test_two_who_find_the_same_node_dead_each_ask_the_other() -> None:
-    """Each put it last, so that the second put it first again, and asked it once more."""
+    """Regression: both requests rotated the node list, so the second one tried the dead node again."""
 
     class Half(httpx.AsyncBaseTransport):
         async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
             await asyncio.sleep(0.01)
             if request.url.host == "dead":
-                raise httpx.ConnectError("nobody is there")
-            return httpx.Response(200, text="well")
+                raise httpx.ConnectError("connection refused")
+            return httpx.Response(200, text="healthy")
 
     async def main() -> None:
-        proxy = ReadProxy(["http://dead", "http://well"], lambda *_: True)
+        proxy = ReadProxy(["http://dead", "http://healthy"], lambda *_: True)
         proxy._client = httpx.AsyncClient(transport=Half())
         async with page(app_of(proxy)) as browser:
             found = await asyncio.gather(*(browser.get("/streams/x") for _ in range(4)))
         assert [each.status_code for each in found] == [200] * 4
-        assert proxy._urls[0] == "http://well"
+        assert proxy._urls[0] == "http://healthy"
 
     asyncio.run(main())

@@ -1,4 +1,4 @@
-"""What a page with TanStack AI sends, and what it begins with."""
+"""``ChatSessions``: the routes and the initial snapshot for TanStack AI."""
 
 import asyncio
 from typing import Any
@@ -8,7 +8,7 @@ from fastapi import FastAPI
 from starlette.responses import Response
 
 from durable_streams_client import Client
-from durable_streams_client.ai import ChatSessions
+from durable_streams_client.ai import ChatSessions, writer
 from durable_streams_client.ai.tanstack import fold, message_echo_chunks, sanitize_chunk
 from durable_streams_client.ai.writer import STOP
 from durable_streams_client.errors import PermissionDeniedError
@@ -29,7 +29,7 @@ def app_of(sessions: ChatSessions, answer: Answer, mode: Any = "immediate") -> F
     app = FastAPI()
 
     @app.post("/api/chat")
-    async def chat(id: str, body: dict[str, Any]) -> Response:  # noqa: A002  # as the page names it
+    async def chat(id: str, body: dict[str, Any]) -> Response:  # noqa: A002  # The frontend chooses this name.
         return await sessions.durable_chat_session_response(id, body["messages"][-1:], answer, mode=mode)
 
     @app.post("/api/stop")
@@ -67,8 +67,8 @@ def test_all_who_look_at_a_chat_see_both_sides(server: Server) -> None:
     play(server, script)
 
 
-@pytest.mark.parametrize("stops", [True, False])
-def test_what_does_not_come_to_its_end_is_ended(server: Server, stops: bool) -> None:
+@pytest.mark.parametrize("is_stopped", [True, False])
+def test_what_does_not_come_to_its_end_is_ended(server: Server, is_stopped: bool) -> None:
     async def script(client: Client, chat: str) -> None:
         answer = Answer()
         async with (
@@ -78,25 +78,26 @@ def test_what_does_not_come_to_its_end_is_ended(server: Server, stops: bool) -> 
             page(app_of(elsewhere, answer)) as other,
         ):
             await browser.post(f"/api/chat?id={chat}", json=QUESTION)
-            answer.say(*BEGIN, said("durable-streams.stop"), said("be"))  # A word is no order.
+            # The name of the stop event, as text, must not stop the response.
+            answer.say(*BEGIN, said("durable-streams.stop"), said("be"))
             follower = (await sessions.open(chat)).follow().iter_json()
             while (await anext(follower)).get("delta") != "be":
                 pass
-            if stops:
+            if is_stopped:
                 assert (await other.post(f"/api/stop?id={chat}")).status_code == 204
                 assert await anext(follower) == STOP
             else:
                 answer.say(RuntimeError("broken"))
             assert await anext(follower) == {"type": "TEXT_MESSAGE_END", "messageId": "a"}
             last = await anext(follower)
-            assert last["type"] == ("RUN_FINISHED" if stops else "RUN_ERROR")
+            assert last["type"] == ("RUN_FINISHED" if is_stopped else "RUN_ERROR")
             assert last.items() >= RUN.items()
 
     play(server, script)
 
 
 def test_stop_ends_what_a_process_began_that_was_killed(server: Server) -> None:
-    """Every page showed the chat as busy, for ever."""
+    """Regression: every browser showed the chat as busy forever."""
 
     async def script(client: Client, chat: str) -> None:
         async with ChatSessions(client) as sessions:
@@ -145,7 +146,7 @@ def test_an_answer_goes_on_where_its_stream_cannot_be_read(server: Server, monke
         tried.set()
         raise PermissionDeniedError("this token may only append")
 
-    monkeypatch.setattr("durable_streams_client.ai.writer._until_stopped", refused)
+    monkeypatch.setattr(writer, "_until_stopped", refused)
 
     async def script(client: Client, chat: str) -> None:
         answer = Answer()
@@ -195,7 +196,7 @@ def test_calls_of_tools_stay_in_the_messages() -> None:
     assert fold([], chunks) == wanted
     assert fold(fold([], chunks[:3]), chunks[3:]) == wanted
     assert fold(wanted, [{"type": "MESSAGES_SNAPSHOT", "messages": [{"id": "b"}]}]) == [{"id": "b", "parts": []}]
-    # As AG-UI has them, and LangGraph sends them at the end of a run.
+    # AG-UI's own message format, which LangGraph sends at the end of a run.
     function = {"name": "look", "arguments": '{"a":1}'}
     given = {"id": "a", "role": "assistant", "content": "x", "toolCalls": [{"id": "c", "function": function}]}
     text = {"type": "text", "content": "x"}

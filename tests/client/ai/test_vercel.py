@@ -1,4 +1,4 @@
-"""The routes of a page with Vercel's AI SDK."""
+"""``UIMessageStreams``: the routes for Vercel's AI SDK."""
 
 import math
 from datetime import date
@@ -37,7 +37,7 @@ def app_of(chats: UIMessageStreams, answers: list[Answer], mode: Any = "immediat
 
 
 def where(response: Any) -> str:
-    """The path of the stream that the page is to read."""
+    """Return the path of the stream that the response points to."""
     url: str = response.json()["streamUrl"]
     assert response.headers["location"] == url
     return url.removeprefix(f"{READ}/")
@@ -80,15 +80,15 @@ def test_an_answer_that_breaks_off_says_so_and_not_why(server: Server) -> None:
     play(server, script)
 
 
-@pytest.mark.parametrize("bad", [{"at": date(2026, 1, 1)}, {"much": math.nan}])
-def test_a_chunk_that_cannot_be_stored_ends_the_answer(server: Server, bad: dict[str, Any]) -> None:
-    """Nobody said so, and readers waited for ever."""
+@pytest.mark.parametrize("chunk", [{"at": date(2026, 1, 1)}, {"score": math.nan}])
+def test_a_chunk_that_cannot_be_stored_ends_the_answer(server: Server, chunk: dict[str, Any]) -> None:
+    """Regression: no error chunk was written, so readers waited forever."""
 
     async def script(client: Client, chat: str) -> None:
         answer = Answer()
         async with UIMessageStreams(client, READ) as chats, page(app_of(chats, [answer])) as browser:
             asked = await browser.post("/api/chat", json={"id": chat})
-            answer.say({"type": "start"}, bad)
+            answer.say({"type": "start"}, chunk)
             start, error = await messages(client, where(asked))
             assert (start, error["type"]) == ({"type": "start"}, "error")
             assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
@@ -103,7 +103,7 @@ def test_what_two_tabs_asked_for_is_stopped_together(server: Server) -> None:
             first, second = [await browser.post("/api/chat", json={"id": chat}) for _ in range(2)]
             quick.say(None)
             assert await messages(client, where(second)) == []
-            # The first one may be open for ever, if who wrote it was killed.
+            # The older stream is not resumed: it would stay open forever if its writer had been killed.
             assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
             await browser.post(f"/api/chat/{chat}/stop")
             assert await messages(client, where(first)) == [{"type": "abort"}]
@@ -155,7 +155,7 @@ def test_a_response_may_stay_open_until_all_is_written(server: Server) -> None:
             assert asked.status_code == 200
             written = await client.stream(where(asked)).read()
             assert (written.closed, written.next_offset) == (True, asked.json()["finalOffset"])
-            assert written.json() == [{"type": "start"}]  # Not pydantic-ai's word for the end.
+            assert written.json() == [{"type": "start"}]  # pydantic-ai's "done" chunk is dropped.
 
     play(server, script)
 

@@ -1,1 +1,1 @@
-"""Durable State in Python."""
+"""Tests of the Durable State client."""

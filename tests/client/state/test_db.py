@@ -1,4 +1,4 @@
-"""A live database out of a stream: what was there, what comes, and what is only expected."""
+"""``StreamDB``: loading, live updates, optimistic writes and checkpoints."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -72,7 +72,7 @@ async def test_what_is_wrong_stops_nothing() -> None:
     async with room() as stream:
         await stream.append(b'[1,{"type":"user","key":"x","value":{"team":7},"headers":{"operation":"insert"}}]')
         async with StreamDB(stream, Room, on_problem=problems.append) as db:
-            assert next(each.why for each in problems) == "it is no object"
+            assert next(each.why for each in problems) == "event is not a JSON object"
             assert "insert of user x: " in problems[1].why
             await db.write({"type": "unknown", "key": "1", "headers": {"operation": "delete"}})
             await db.write(Room.users.insert(ANN))
@@ -93,7 +93,7 @@ async def test_what_is_expected_is_shown_at_once_and_taken_back_if_it_fails() ->
                 if b"bob" in events:
                     await stream.append(events)
                 else:
-                    raise PermissionError("the backend says no")
+                    raise PermissionError("rejected by the backend")
 
             for user, kept in ((BOB, True), (User("eve"), False)):
                 writing = asyncio.create_task(db.expect(Room.users.insert(user), send=send))
@@ -125,9 +125,9 @@ async def test_it_goes_on_from_a_checkpoint() -> None:
         await stream.delete()
         await stream.create()
         async with StreamDB(stream, Room, checkpoint=checkpoint) as anew:
-            assert list(anew[Room.users]) == [], "another stream is there now"
+            assert list(anew[Room.users]) == [], "the checkpoint belongs to the deleted stream"
     for text in (b"", b"[]", b"{}", b'{"rows":{"user":{"ann":{}}}}', b'{"rows":{"other":{}},"offset":"","stream":""}'):
-        with pytest.raises(ValueError, match="no checkpoint"):
+        with pytest.raises(ValueError, match="invalid checkpoint"):
             StreamDB(stream, Room, checkpoint=text)
 
 
@@ -145,19 +145,19 @@ async def test_a_stream_that_is_made_anew_is_read_anew() -> None:
 async def test_who_waits_in_vain_is_told() -> None:
     async with room() as stream:
         async with StreamDB(stream, Room) as db:
-            with pytest.raises(NotSeenError, match="transaction x was not seen within"):
+            with pytest.raises(NotSeenError, match="transaction x was not observed within"):
                 await db.seen("x", timeout_s=0.01)
             waiting = asyncio.create_task(db.seen("y"))
             await asyncio.sleep(0)
-        with pytest.raises(NotSeenError, match="nothing more is read"):
+        with pytest.raises(NotSeenError, match="is not reading"):
             await waiting
         with pytest.raises(NotSeenError):
             await db.seen("y")
         before = (await stream.head()).offset
-        with pytest.raises(ClientClosedError, match="Nothing was written"):
+        with pytest.raises(ClientClosedError, match="nothing was written"):
             await db.write(Room.users.insert(ANN))
         assert (await stream.head()).offset == before
-        async with db:  # Once more.
+        async with db:  # It can be reopened.
             await db.write(Room.users.insert(ANN))
             assert list(db[Room.users]) == ["ann"]
 
@@ -173,7 +173,7 @@ async def test_a_reading_that_failed_or_was_given_up_loses_nothing(monkeypatch: 
             nonlocal reads
             reads += 1
             if reads == 3:
-                raise UnavailableError("nobody leads")
+                raise UnavailableError("no leader")
             return replace(await read(offset, max_bytes=1), up_to_date=reads > 5)
 
         monkeypatch.setattr(stream, "read", failing)
@@ -188,7 +188,7 @@ async def test_a_reading_that_failed_or_was_given_up_loses_nothing(monkeypatch: 
 @looped
 async def test_what_is_expected_has_to_be_a_row() -> None:
     async with room() as stream, StreamDB(stream, Room) as db:
-        with pytest.raises(InvalidRowError, match="insert of user x: its value is no object"):
+        with pytest.raises(InvalidRowError, match="insert of user x: value is not a JSON object"):
             await db.expect({"type": "user", "key": "x", "value": 1, "headers": {"operation": "insert"}})
         assert list(db[Room.users]) == []
         await db.write(Room.users.insert(ANN))

@@ -1,4 +1,4 @@
-"""What is read of messages, whatever they are, and what is written."""
+"""Encoding and lenient decoding of State events."""
 
 import json
 
@@ -33,23 +33,23 @@ def test_each_message_may_be_of_a_transaction(headers: dict[str, object], txid: 
 
 
 @pytest.mark.parametrize(
-    ("message", "why"),
+    ("message", "reason"),
     [
-        (1, "no object"),
-        ([], "no object"),
+        (1, "not a JSON object"),
+        ([], "not a JSON object"),
         ({}, "no headers"),
         ({"headers": "x"}, "no headers"),
         (INSERT | {"headers": {"operation": "merge"}}, "'merge'"),
         (INSERT | {"headers": {"operation": []}}, "operation"),
-        (INSERT | {"key": 1}, "key is no text"),
-        (INSERT | {"type": ""}, "or empty"),
-        ({"headers": {"control": "stop"}}, "operation is None"),
+        (INSERT | {"key": 1}, "key must be non-empty strings"),
+        (INSERT | {"type": ""}, "type and key must be non-empty"),
+        ({"headers": {"control": "stop"}}, "unknown operation None"),
     ],
 )
-def test_what_is_no_event_is_told_apart(message: object, why: str) -> None:
+def test_what_is_no_event_is_told_apart(message: object, reason: str) -> None:
     bad, good = read(json.dumps([message, INSERT]).encode())
     assert isinstance(bad, Malformed)
-    assert why in bad.why
+    assert reason in bad.why
     assert isinstance(good, Change)
 
 
@@ -69,5 +69,5 @@ def test_what_is_written_is_read() -> None:
 
 @pytest.mark.parametrize("data", [b"", b"[", b"1", b"{}", b'"[]"'])
 def test_what_is_no_array_of_messages_is_refused(data: bytes) -> None:
-    with pytest.raises(ValueError, match=r"no array|Expecting"):
+    with pytest.raises(ValueError, match=r"must be a JSON array|Expecting"):
         read(data)

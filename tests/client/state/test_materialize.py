@@ -1,4 +1,4 @@
-"""What events make of rows: as browsers see them, and the same however they are divided."""
+"""Application of events to rows: the result matches the JavaScript library and ignores page boundaries."""
 
 import json
 from dataclasses import dataclass
@@ -30,7 +30,7 @@ class Model(BaseModel):
 
 
 class Whole(msgspec.Struct):
-    """Each of its fields has to be there."""
+    """A model whose fields are all required."""
 
     id: str
     a: int
@@ -47,7 +47,7 @@ def change(operation: Any, key: str, value: Any = None) -> Change:
 
 
 def folded(events: list[Event], stored: dict[str, Any] | None = None, collection: Any = None) -> dict[str, Any]:
-    """The rows of one collection after these events."""
+    """Return the rows of one collection after applying the events."""
     fold = Fold({"user": collection or Collection("user", key="id")}, {"user": stored or {}}, lambda _: None)
     fold.take(events)
     rows = ({} if fold.anew else stored or {}) | fold.changed["user"]
@@ -90,14 +90,12 @@ def test_what_is_no_row_changes_nothing_and_is_told() -> None:
     users = Collection("user", User, key="id")
     fold = Fold({"user": users}, {"user": {"1": User("1")}}, told.append)
     bad = [change("update", "1", value) for value in (None, 1, [], {"a": "x"})]
-    fold.take(
-        [*bad, Malformed("it is no object", 1), Change("insert", "other", "1", 1), change("update", "1", {"a": 2})]
-    )
+    fold.take([*bad, Malformed("not an object", 1), Change("insert", "other", "1", 1), change("update", "1", {"a": 2})])
     assert fold.changed == {"user": {"1": User("1", 2)}}
     assert [each.why.partition(": ")[2] or each.why for each in told] == [
-        *["its value is no object"] * 3,
+        *["value is not a JSON object"] * 3,
         "Expected `int`, got `str` - at `$.a`",
-        "it is no object",
+        "not an object",
     ]
 
 
@@ -116,8 +114,8 @@ CONTROLS = st.sampled_from([Control("reset"), Control("snapshot-start"), Control
 
 
 @given(st.lists(WRITES | DELETES | CONTROLS, max_size=12), st.integers(0, 12))
-def test_pages_may_end_anywhere(events: list[Event], at: int) -> None:
-    assert folded(events[at:], folded(events[:at])) == folded(events)
+def test_pages_may_end_anywhere(events: list[Event], split: int) -> None:
+    assert folded(events[split:], folded(events[:split])) == folded(events)
 
 
 JSON = st.recursive(

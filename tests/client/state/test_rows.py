@@ -1,4 +1,4 @@
-"""Rows, what is told of them, and what is shown before it is stored."""
+"""``Rows``: change notifications, indexes and optimistic rows."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -30,14 +30,14 @@ def test_they_are_what_the_changes_say(steps: list[tuple[dict[str, Any], bool, d
     over: dict[str, Any] = {}
 
     def told(changes: Sequence[RowChange[int]]) -> None:
-        for each in changes:
-            assert copy.get(each.key) == each.previous
-            if each.kind == "delete":
-                del copy[each.key]
+        for change in changes:
+            assert copy.get(change.key) == change.previous
+            if change.kind == "delete":
+                del copy[change.key]
             else:
-                assert (each.key in copy) is (each.kind == "update")
-                assert each.value is not None
-                copy[each.key] = each.value
+                assert (change.key in copy) is (change.kind == "update")
+                assert change.value is not None
+                copy[change.key] = change.value
 
     index = rows.index(lambda value: value % 2)
     with rows.subscribe(told):
@@ -62,7 +62,7 @@ def test_they_are_what_the_changes_say(steps: list[tuple[dict[str, Any], bool, d
 
 
 def heard_of(rows: Rows[Any], *changes: tuple[dict[str, Any], bool]) -> list[tuple[str, str]]:
-    """What is told of these, one after the other."""
+    """Apply the changes in order, and return the kind and key of each notification."""
     heard: list[RowChange[Any]] = []
     with rows.subscribe(heard.extend):
         for changed, anew in changes:

@@ -1,4 +1,4 @@
-"""Collections: rows of whatever model, and the events that are made of them."""
+"""Collections with each kind of model, and the events that they build."""
 
 from dataclasses import dataclass
 from typing import Any, TypedDict
@@ -60,7 +60,7 @@ def test_rows_that_are_dictionaries() -> None:
     for model in (None, Typed, even):
         users: Collection[Any] = Collection("user", model, key="id")
         assert users.upsert({"id": 7, "n": 2} if model is not Typed else {"id": "7", "n": 2})["key"] == "7"
-        with pytest.raises(InvalidRowError, match="give key="):
+        with pytest.raises(InvalidRowError, match="pass key="):
             users.insert({"id": "", "n": 2})
         assert users.insert({"id": "", "n": 2}, key="k")["key"] == "k"
     with pytest.raises(InvalidRowError, match="insert of user: odd"):
@@ -75,5 +75,5 @@ def test_a_schema_has_each_type_once() -> None:
         rooms = Collection[Any]("room", key="id")
 
     assert list(More.collections) == ["users", "rooms"]
-    with pytest.raises(TypeError, match="two collections of type user"):
+    with pytest.raises(TypeError, match="more than one collection of type user"):
         type("Twice", (Base,), {"again": Collection[Any]("user", key="id")})

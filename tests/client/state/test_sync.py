@@ -1,4 +1,4 @@
-"""A program without an event loop has live rows."""
+"""The blocking ``StreamDB``."""
 
 import queue
 from collections.abc import Sequence
@@ -32,7 +32,7 @@ def test_rows_in_a_thread() -> None:
         with StreamDB(stream, Room) as db:
 
             def told(changes: Sequence[RowChange[User]]) -> None:
-                heard.put(([each.key for each in changes], len(db[Room.users])))  # It may look, in that thread.
+                heard.put(([each.key for each in changes], len(db[Room.users])))  # A callback may read the rows.
 
             with db[Room.users].subscribe(told), db.live(lambda: 1, lambda _: None):
                 txid = db.write(Room.users.insert(User("ann")), Room.users.insert(User("bob", "blue")))
@@ -44,4 +44,4 @@ def test_rows_in_a_thread() -> None:
             assert users.where(lambda user: user.team == "blue") == [User("bob", "blue")]
             assert b'"ann"' in db.export()
             db.write(Room.users.delete("ann"))
-            assert heard.empty(), "it had ended"
+            assert heard.empty(), "the listener was unregistered"

@@ -1,1 +1,1 @@
-"""Documents that people and agents edit together."""
+"""Tests of the Yjs client."""

@@ -1,4 +1,4 @@
-"""Agents who write documents together: whatever is down meanwhile, nothing that they wrote is lost, or it is said."""
+"""``YjsProvider`` and ``YjsDocument`` against a real node. A change is either stored or reported as lost."""
 
 import asyncio
 import contextlib
@@ -35,7 +35,7 @@ def text_of(doc: Doc[Any]) -> Text:
 
 
 class Writer:
-    """A document, and who keeps it the same."""
+    """A document and its provider."""
 
     def __init__(self, url: str, name: str, *, present: bool = False, says: str = "") -> None:
         self.doc: Doc[Any] = Doc()
@@ -57,7 +57,7 @@ async def stored(url: str, name: str) -> str:
 
 
 async def until(holds: Callable[[], bool]) -> None:
-    await asyncio.to_thread(server_process.until, holds, "it is never so")
+    await asyncio.to_thread(server_process.until, holds, "the condition never became true")
 
 
 def test_all_that_is_written_is_everybodys(url: str) -> None:
@@ -65,7 +65,7 @@ def test_all_that_is_written_is_everybodys(url: str) -> None:
     async def play() -> None:
         name = next(_names)
         one, other = Writer(url, name), Writer(url, name)
-        one.text += "before "  # Nobody was asked yet.
+        one.text += "before "  # The provider is not open yet.
         async with one.provider:
             one.text += "at once "
             async with other.provider:
@@ -154,12 +154,14 @@ def test_one_that_ends_by_itself_says_why(url: str, caplog: pytest.LogCaptureFix
                 await provider.synced()
         with pytest.raises(ClientClosedError):
             provider.open()
-        assert "is no longer kept the same" in caplog.text
+        (record,) = (record for record in caplog.records if record.message == "Yjs provider failed")
+        assert vars(record)["fields"] == {"document": name}
+        assert StreamNotFoundError.__name__ in caplog.text
         bad = Writer(url, "no.name")
         with pytest.raises(Exception, match="must consist of"):
             async with bad.provider:
                 bad.text += "lost"
-        with pytest.raises(ValueError, match="is no URL"):
+        with pytest.raises(ValueError, match="invalid Yjs base URL"):
             YjsProvider(Doc(), "127.0.0.1:4437", "x")
 
     play()
@@ -191,7 +193,7 @@ def test_a_callback_that_fails_ends_nothing(url: str, caplog: pytest.LogCaptureF
         assert one.awareness is not None
 
         def fails(*_: object) -> None:
-            raise RuntimeError("of the user")
+            raise RuntimeError("observer bug")
 
         one.doc.observe(fails)
         one.awareness.observe(fails)
@@ -204,7 +206,7 @@ def test_a_callback_that_fails_ends_nothing(url: str, caplog: pytest.LogCaptureF
 
     with caplog.at_level(logging.ERROR):
         play()
-    assert caplog.text.count("of the user") > 1
+    assert caplog.text.count("observer bug") > 1
 
 
 def test_people_see_each_other_at_once_and_nobody_who_left(url: str) -> None:
@@ -227,7 +229,7 @@ def test_people_see_each_other_at_once_and_nobody_who_left(url: str) -> None:
                 await until(lambda: one.others == [{"user": "other", "cursor": 6}])
             await until(lambda: one.others == [])
             assert other.others == []
-            assert other.awareness.get_local_state() == {"user": "other", "cursor": 6}, "for when it comes back"
+            assert other.awareness.get_local_state() == {"user": "other", "cursor": 6}, "kept for reconnecting"
 
     play()
 
@@ -246,11 +248,11 @@ def test_what_is_written_while_the_server_is_away(tmp_path: Any, monkeypatch: py
             one.text += "one "
             other.text += "other "
             leaving = Writer(url, "doc")
-            with pytest.raises(UnavailableError, match="not all changes"):
+            with pytest.raises(UnavailableError, match="timed out while storing local changes"):
                 async with leaving.provider:
                     leaving.text += "leaving "
             async with Writer(url, "doc").provider:
-                pass  # There is nothing to lose.
+                pass  # Closing succeeds, because there are no changes to lose.
             await asyncio.to_thread(node.start)
             async with YjsProvider(leaving.doc, url, "doc") as back:
                 for each in (one.provider, other.provider, back, one.provider, other.provider):

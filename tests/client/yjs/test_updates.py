@@ -1,4 +1,4 @@
-"""Whatever updates are merged, in whatever order they come: the document is the one that they make."""
+"""Updates produce the same document regardless of their order and of how they are merged."""
 
 from collections.abc import Sequence
 from random import Random
@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from pycrdt import Doc, Text
 
-from durable_streams_client.yjs import updates as merging
+from durable_streams_client.yjs import updates as updates_module
 from durable_streams_client.yjs.updates import Placing, joined, missing
 from tests.client.yjs.writers import Writer, seen, written
 
@@ -22,15 +22,15 @@ def placed(*parts: Sequence[bytes]) -> Doc[Any]:
     return doc
 
 
-@pytest.mark.parametrize("number", NUMBERS)
-def test_placed_one_by_one_in_any_order(number: int) -> None:
-    updates, wanted = written(number)
-    Random(number).shuffle(updates)
+@pytest.mark.parametrize("case", NUMBERS)
+def test_placed_one_by_one_in_any_order(case: int) -> None:
+    updates, wanted = written(case)
+    Random(case).shuffle(updates)
     assert seen(placed(*([each] for each in updates))) == wanted
 
 
 def test_joining_goes_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(merging, "AT_A_TIME", 3)
+    monkeypatch.setattr(updates_module, "AT_A_TIME", 3)
     updates, wanted = written(7)
     assert seen(placed([joined(updates)])) == wanted
 
@@ -49,4 +49,4 @@ def test_what_another_document_lacks() -> None:
     assert seen(theirs.doc) == seen(mine.doc)
     assert missing(mine.doc, theirs.doc) is None
     theirs.doc.get("text", type=Text).insert(0, "more")
-    assert missing(mine.doc, theirs.doc) is None, "they have more, and lack nothing"
+    assert missing(mine.doc, theirs.doc) is None, "the remote document is ahead, so it lacks nothing"

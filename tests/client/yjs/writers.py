@@ -1,4 +1,4 @@
-"""People who write one document, some of them out of touch: the updates that they make."""
+"""Generators of Yjs updates from concurrent writers that synchronize only occasionally."""
 
 from collections.abc import Sequence
 from random import Random
@@ -10,10 +10,10 @@ Seen = tuple[str, dict[str, Any], list[Any]]
 
 
 class Writer:
-    """One of them."""
+    """One client's replica of the document."""
 
     def __init__(self, client: int, told: list[bytes]) -> None:
-        """``told`` is given each update that is made here."""
+        """Create an empty replica that appends each local update to ``told``."""
         self.doc: Doc[Any] = Doc(client_id=client)
         self.text = self.doc.get("text", type=Text)
         self.map = self.doc.get("map", type=Map)
@@ -27,14 +27,14 @@ class Writer:
             self._told.append(event.update)
 
     def hear(self, updates: Sequence[bytes]) -> None:
-        """Take what others made."""
+        """Apply remote updates."""
         self._hears = True
         for each in updates:
             self.doc.apply_update(each)
         self._hears = False
 
     def write(self, rng: Random) -> None:
-        """Change something."""
+        """Make one random edit."""
         size = len(str(self.text))
         match rng.randrange(6):
             case 0 | 1:
@@ -51,13 +51,13 @@ class Writer:
 
 
 def seen(doc: Doc[Any]) -> Seen:
-    """What a reader finds in a document."""
+    """Return the visible contents of a document."""
     text, made, each = doc.get("text", type=Text), doc.get("map", type=Map), doc.get("list", type=Array)
     return str(text), dict(made.to_py() or {}), list(each.to_py() or [])
 
 
 def written(seed: int, steps: int = 60) -> tuple[list[bytes], Seen]:
-    """Updates of three who hear of each other now and then, in the order in which they were made; what they come to."""
+    """Simulate three writers. Return their updates in creation order, and the resulting contents."""
     rng, updates = Random(seed), list[bytes]()
     writers = [Writer(client, updates) for client in (1, 2, 3)]
     for _ in range(rng.randrange(5, steps)):

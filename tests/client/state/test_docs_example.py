@@ -1,4 +1,4 @@
-"""What docs/state.md shows is what happens."""
+"""The example in docs/state.md prints the documented output."""
 
 import re
 import subprocess

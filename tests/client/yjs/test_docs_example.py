@@ -1,4 +1,4 @@
-"""What docs/yjs.md shows is what happens."""
+"""The example in docs/yjs.md prints the documented output."""
 
 import re
 import subprocess
