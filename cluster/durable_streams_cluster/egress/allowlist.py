@@ -1,11 +1,14 @@
-"""Whom the proxy may ask: patterns of URLs, compared with what a URL is to browsers and servers (WHATWG). Pure.
+"""An allowlist of URL patterns, matched against WHATWG-normalized URLs, without I/O.
 
-A pattern is ``http(s)://HOST[:PORT][/PATH]``. ``*.example.com`` is every name below example.com and ``*`` any host; no
-port is the scheme's own and ``:*`` any; in the path ``*`` is a part between two slashes and ``**`` all that follows; no
-path is any path.
+A pattern has the form ``http(s)://HOST[:PORT][/PATH]``:
 
-What a wildcard of the host lets in must be on the public internet: whoever may name a host may also have it resolve to
-a machine behind this one. A host that a pattern names in full may be anywhere.
+- Host: ``*.example.com`` matches every subdomain of example.com, and ``*`` matches any host.
+- Port: ``:*`` matches any port. Without a port, only the scheme's default port matches.
+- Path: ``*`` matches within one segment, and ``**`` matches across segments. Without a path, any path matches.
+
+To prevent server-side request forgery (SSRF), a host that matches only through a wildcard must have a public address:
+an attacker who chooses the host name can also make it resolve to an internal machine. A host that a pattern names
+exactly may have a private address.
 """
 
 import ipaddress
@@ -19,9 +22,9 @@ import ada_url
 _PATTERN = re.compile(r"(https?)://(\*|(?:\*\.)?[^*/?#:@\[\]]+|\[[0-9A-Fa-f:.]+\])(?::(\*|[0-9]{1,5}))?(/[^?#]*)?")
 _DEFAULT_PORTS = (("http", 80), ("https", 443))
 _HIDDEN = re.compile(r"%(2f|5c)", re.IGNORECASE)
-"""A slash that is none to a pattern and may be one to whoever is asked."""
+"""An encoded slash or backslash. A pattern does not treat it as a separator, but the upstream server might."""
 _MOST_DECODED = 4
-"""No path is encoded so many times."""
+"""The maximum number of percent-decoding rounds. No legitimate path is encoded this many times."""
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -29,26 +32,26 @@ IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A URL that may be asked for, in the form in which it was compared: send this one."""
+    """An allowed URL in the normalized form that was matched. Send this form, not the original text."""
 
     url: str
     host: str
-    """As in the URL: a name in ASCII, or an address without brackets."""
+    """The URL's host: an ASCII name, or an IP address without brackets."""
     anywhere: bool = False
-    """The host was named in full: it need not be on the public internet."""
+    """True if the configuration names the host exactly, so that it may have a private address."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Pattern:
     scheme: str
     host: str
-    """Without its wildcard."""
+    """The host without its wildcard."""
     is_named: bool
-    """The host is this one."""
+    """True if the host must match exactly, and false if it is a suffix."""
     port: int | None
-    """None: any."""
+    """The port, or None for any port."""
     path: re.Pattern[str] | None
-    """None: any."""
+    """The path expression, or None for any path."""
 
     def matches(self, url: ada_url.URL) -> bool:
         scheme = url.protocol.removesuffix(":")
@@ -63,16 +66,16 @@ class _Pattern:
 
 
 class Allowed:
-    """A list of patterns."""
+    """A list of URL patterns that outbound requests must match."""
 
     def __init__(self, patterns: Iterable[str]) -> None:
-        """Raises ValueError with the pattern that is none."""
+        """Parse the patterns. Raises ValueError if one is invalid."""
         self._patterns = [_parse(each) for each in patterns]
 
     def target(self, text: str) -> Target | None:
-        """What is to be asked for; None: it is no such URL, or no pattern lets it in."""
+        """Return the normalized target for a URL, or None if the URL is invalid or not allowed."""
         url = parse(text)
-        matching = [each for each in self._patterns if each.matches(url)] if url is not None else []
+        matching = [pattern for pattern in self._patterns if pattern.matches(url)] if url is not None else []
         if url is None or not matching:
             return None
         host, anywhere = _bare(url.hostname), any(each.is_named for each in matching)
@@ -83,7 +86,7 @@ class Allowed:
 
 
 def parse(text: str) -> ada_url.URL | None:
-    """An absolute URL of HTTP without a user's name in it; None: it is something else."""
+    """Parse an absolute HTTP(S) URL. Return None if it is invalid or contains credentials."""
     try:
         url = ada_url.URL(text)
     except ValueError:
@@ -94,9 +97,10 @@ def parse(text: str) -> ada_url.URL | None:
 
 
 def climbs(path: str) -> bool:
-    """Whether some server takes a part of it for ``..``.
+    """Return whether some server could interpret a segment of ``path`` as ``..``.
 
-    One that decodes a path before it looks, twice even, or that knows parameters (``..;x``).
+    This covers servers that percent-decode the path first, even repeatedly, and servers that strip path parameters
+    (``..;x``).
     """
     for _ in range(_MOST_DECODED):
         decoded = unquote(path, "latin-1")
@@ -107,7 +111,7 @@ def climbs(path: str) -> bool:
 
 
 def is_public(address: IpAddress) -> bool:
-    """Whether an address is on the public internet, also what is inside of one that stands for another."""
+    """Return whether an address is public. For an IPv6 address that embeds an IPv4 address, check the latter."""
     if isinstance(address, ipaddress.IPv6Address):
         inside = address.ipv4_mapped or address.sixtofour or (address.teredo or (None, None))[1]
         if address in _NAT64:
@@ -120,13 +124,13 @@ def is_public(address: IpAddress) -> bool:
 def _parse(text: str) -> _Pattern:
     match = _PATTERN.fullmatch(text)
     if match is None:
-        raise ValueError(f"{text!r} is not http(s)://HOST[:PORT][/PATH], with * for any")
+        raise ValueError(f"{text!r} is not http(s)://HOST[:PORT][/PATH] (* is a wildcard)")
     scheme, host, port, path = match.groups()
     wild = host.startswith("*")
-    # As the host of a URL: lower case, in ASCII, an address in its one form.
+    # Normalize the host as in a URL: lower-case ASCII, or the canonical form of an IP address.
     url = parse(f"{scheme}://{host[2:] if wild else host}/") if host != "*" else None
     if host != "*" and url is None:
-        raise ValueError(f"{text!r}: {host!r} is no host")
+        raise ValueError(f"invalid host {host!r} in pattern {text!r}")
     name = url.hostname if url is not None else ""
     number = dict(_DEFAULT_PORTS)[scheme] if port is None else None if port == "*" else int(port)
     return _Pattern(scheme, f".{name}" if wild and name else name, not wild, number, _glob(path))

@@ -1,7 +1,7 @@
-"""Asks other servers over HTTP; the only module that knows that it is aiohttp.
+"""The outbound HTTP client. This is the only module that imports aiohttp.
 
-No redirect is followed, no cookie kept, no proxy of the environment used, and a host is resolved once: to the address
-that was checked.
+The client does not follow redirects, store cookies, or use proxies from the environment. It resolves a host once and
+connects to the address that it checked, which prevents DNS rebinding.
 """
 
 import asyncio
@@ -22,65 +22,70 @@ from durable_streams_cluster.egress.headers import RawHeaders
 
 CONNECT_S = 10.0
 SILENCE_S = 600.0
-"""From the request until the head of the answer, and between two pieces of its body. Models think, and many say nothing
-before they are done."""
+"""The timeout for the response headers, and between two chunks of the body.
+
+It is long because many models send nothing until they have finished.
+"""
 LOOKUPS = 100
-"""Names that are looked up at a time. Each takes a thread, also when nobody waits for it any more."""
+"""The maximum number of concurrent DNS lookups. Each one occupies a thread, even after its caller is cancelled."""
 READ_BYTES = 32 * 1024
-"""Of a body, held here until somebody takes them; twice as much at most."""
+"""The read buffer size for a response body. aiohttp buffers up to twice this amount."""
 
 
 class UpstreamError(Exception):
-    """The server that was asked did not answer, or not to its end."""
+    """The upstream server sent no response, or an incomplete one."""
 
 
 class UpstreamUnreached(UpstreamError):
-    """It was not asked at all."""
+    """The connection could not be established, so the request was not sent."""
 
 
 class UpstreamTimeout(UpstreamError):
-    """Nothing came for too long."""
+    """The upstream server did not respond in time."""
 
 
 class Reply(Protocol):
-    """An answer of which the head is here."""
+    """An upstream response whose headers have arrived."""
 
     status: int
     headers: RawHeaders
-    """Names in lower case."""
+    """The response headers, with lower-case names."""
 
     def pieces(self) -> AsyncIterator[bytes]:
-        """The body as it comes, decoded. Raises UpstreamError."""
+        """Yield the decompressed body as it arrives. Raises UpstreamError."""
         ...
 
     def close(self) -> None:
-        """Want no more of it: if it is not complete, its connection ends."""
+        """Release the response. If the body is incomplete, this closes the connection."""
         ...
 
 
 class Upstreams(Protocol):
-    """Asks other servers."""
+    """A client for upstream HTTP servers."""
 
     async def ask(self, method: str, target: Target, headers: RawHeaders, body: bytes) -> Reply:
-        """Send a request, and return when the head of the answer is here. Raises UpstreamError."""
+        """Send a request and return as soon as the response headers arrive. Raises UpstreamError."""
         ...
 
     async def aclose(self) -> None:
-        """End every connection."""
+        """Close all connections."""
         ...
 
 
 class HttpUpstreams:
-    """See ``Upstreams``."""
+    """The aiohttp implementation of ``Upstreams``."""
 
     def __init__(self, most: int) -> None:
-        """``most``: connections at a time, to hosts that may be anywhere, and to others."""
+        """Create a client with two connection pools, each limited to ``most`` connections."""
         self._most = most
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
-        """By whether the host may be anywhere: a connection to one that may is none for who may not ask for it."""
+        """The sessions, keyed by ``Target.anywhere``.
+
+        Separate pools keep a request that is restricted to public addresses from reusing a connection to a private one.
+        """
 
     async def ask(self, method: str, target: Target, headers: RawHeaders, body: bytes) -> Reply:
-        """See ``Upstreams``."""
+        """Send a request and return as soon as the response headers arrive. Raises UpstreamError."""
         session = self._sessions.get(target.anywhere)
         if session is None:
             session = self._sessions[target.anywhere] = self._begin(anywhere=target.anywhere)
@@ -95,14 +100,14 @@ class HttpUpstreams:
                     allow_redirects=False,
                 )
         except TimeoutError as error:
-            raise UpstreamTimeout(f"{target.host} did not answer in time") from error
+            raise UpstreamTimeout(f"request to {target.host} timed out") from error
         except (aiohttp.ClientError, OSError, ValueError) as error:
             kind = UpstreamUnreached if isinstance(error, aiohttp.ClientConnectorError) else UpstreamError
-            raise kind(f"{target.host} could not be asked: {_why(error)}") from error
+            raise kind(f"request to {target.host} failed: {_why(error)}") from error
         return _Reply(response)
 
     async def aclose(self) -> None:
-        """See ``Upstreams``."""
+        """Close all connections."""
         sessions, self._sessions = self._sessions, {}
         for session in sessions.values():
             await session.close()
@@ -119,7 +124,7 @@ class HttpUpstreams:
 
 
 class _Reply:
-    """See ``Reply``."""
+    """The aiohttp implementation of ``Reply``."""
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self._response = response
@@ -127,27 +132,28 @@ class _Reply:
         self.headers: RawHeaders = [(name.lower(), value) for name, value in response.raw_headers]
 
     async def pieces(self) -> AsyncIterator[bytes]:
-        """See ``Reply``."""
+        """Yield the decompressed body as it arrives. Raises UpstreamError."""
         try:
             while True:
-                # Not left to aiohttp: behind a piece that is none it ends the connection, and tells nobody who waits.
+                # Do not rely on aiohttp's timeout: after a malformed chunk, it closes the connection without waking the
+                # reader.
                 async with asyncio.timeout(SILENCE_S):
                     piece = await self._response.content.readany()
                 if not piece:
                     return
                 yield piece
         except TimeoutError as error:
-            raise UpstreamTimeout("nothing came for too long") from error
+            raise UpstreamTimeout("timed out while reading the upstream response") from error
         except (aiohttp.ClientError, OSError, RuntimeError) as error:
-            raise UpstreamError(f"the answer broke off: {_why(error)}") from error
+            raise UpstreamError(f"failed to read the upstream response: {_why(error)}") from error
 
     def close(self) -> None:
-        """See ``Reply``."""
+        """Release the response. If the body is incomplete, this closes the connection."""
         self._response.close()
 
 
 class _Checked(AbstractResolver):
-    """Names of which each address was looked at."""
+    """A DNS resolver that drops private addresses, unless they are allowed."""
 
     def __init__(self, *, anywhere: bool) -> None:
         self._anywhere = anywhere
@@ -156,26 +162,26 @@ class _Checked(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        """Raises OSError: there is none, or none that may be asked."""
+        """Return the allowed addresses of a host. Raises OSError if there are none."""
         async with self._looking:
             found = await _look_up(host, port, family)
         if self._anywhere:
             return found
         public = [each for each in found if is_public(ipaddress.ip_address(each["host"]))]
         if not public:
-            why = "it is not on the public internet, and no pattern names it in full"
+            why = "the host is not on the public internet, and no allowlist pattern names it exactly"
             raise PermissionError(errno.EACCES, why)
         return public
 
     async def close(self) -> None:
-        """There is nothing to close."""
+        """Do nothing: the resolver holds no resources."""
 
 
 async def _look_up(host: str, port: int, family: socket.AddressFamily) -> list[ResolveResult]:
-    """Raises OSError: it has no address.
+    """Resolve a host in a dedicated daemon thread. Raises OSError if it has no address.
 
-    In a thread of its own: the loop has few for this, and nodes need them to find each other. A name whose server is
-    silent takes ten seconds, and must not hold up others, nor the end of the process.
+    The event loop's executor has few threads, and nodes need them to resolve their peers. A lookup against an
+    unresponsive DNS server takes 10 seconds, and must not delay other lookups or process exit.
     """
     loop = asyncio.get_running_loop()
     found: asyncio.Future[list[Any]] = loop.create_future()
@@ -195,12 +201,12 @@ async def _look_up(host: str, port: int, family: socket.AddressFamily) -> list[R
             addresses = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
         except OSError as refused:
             error = refused
-        except UnicodeError as refused:  # Of a name with an empty part, say, or one that is too long.
-            error = OSError(f"it is no name: {refused}")
-        with suppress(RuntimeError):  # The loop is closed: nobody waits any more.
+        except UnicodeError as refused:  # For example, a label is empty or too long.
+            error = OSError(f"invalid host name: {refused}")
+        with suppress(RuntimeError):  # The loop is closed, so there is no waiter.
             loop.call_soon_threadsafe(settle, addresses, error)
 
-    threading.Thread(target=look, name="name", daemon=True).start()
+    threading.Thread(target=look, name="dns-lookup", daemon=True).start()
     numeric = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
     return [
         ResolveResult(hostname=host, host=at[0], port=at[1], family=of_family, proto=protocol, flags=numeric)
@@ -209,6 +215,6 @@ async def _look_up(host: str, port: int, family: socket.AddressFamily) -> list[R
 
 
 def _why(error: Exception) -> str:
-    if isinstance(error, aiohttp.ClientConnectorError):  # which is long, and says nothing of who asked
+    if isinstance(error, aiohttp.ClientConnectorError):  # Its own message is long and mostly repeats the address.
         return error.os_error.strerror or str(error.os_error)
     return str(error) or type(error).__name__

@@ -1,4 +1,4 @@
-"""Which headers go on to the server that is asked, and which come back from it. Pure."""
+"""Filters for the headers that are forwarded to and from an upstream server, without I/O."""
 
 from collections.abc import Sequence
 
@@ -10,28 +10,28 @@ _OF_CONNECTION = frozenset(
         *(b"te", b"trailer", b"trailers", b"transfer-encoding", b"upgrade"),
     )
 )
-"""Of one connection, and not of what goes through it (RFC 9110 7.6.1)."""
+"""Hop-by-hop headers, which apply to one connection and are never forwarded (RFC 9110 7.6.1)."""
 _REPLACED = frozenset((b"host", b"accept-encoding", b"content-length", b"expect"))
-"""Set anew. What is stored is not compressed: any reader has to understand it."""
+"""Headers that the HTTP client handles itself. Bodies are stored uncompressed, so that every reader can decode them."""
 _OURS = frozenset((b"authorization", b"upstream-url", b"upstream-method", b"upstream-authorization"))
 
 _FRAMING = frozenset((b"content-length", b"content-encoding"))
 
 
 def onward(headers: RawHeaders) -> list[tuple[bytes, bytes]]:
-    """What a request to the proxy has for the server that is asked (PROXY_PROTOCOL 5)."""
+    """Return the upstream request headers for a request to the proxy API (PROXY_PROTOCOL 5)."""
     found = _through(headers, _REPLACED | _OURS)
     authorization = dict(headers).get(b"upstream-authorization")
     return found if authorization is None else [*found, (b"authorization", authorization)]
 
 
 def unchanged(headers: RawHeaders) -> list[tuple[bytes, bytes]]:
-    """The same of a request that is meant for that server, as it is."""
+    """Return the upstream request headers for a pass-through request, which keeps its ``Authorization``."""
     return _through(headers, _REPLACED)
 
 
 def back(headers: RawHeaders) -> list[tuple[bytes, bytes]]:
-    """What its answer has for whoever asked. CORS is between a browser and this server."""
+    """Return the upstream response headers for the client. CORS headers are dropped: this server sets its own."""
     encoded = any(name == b"content-encoding" for name, _ in headers)
     return [
         (name, value)

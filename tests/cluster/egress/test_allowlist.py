@@ -1,4 +1,4 @@
-"""Which URLs a pattern lets in, and as what they are sent."""
+"""URL matching and normalization in the egress allowlist."""
 
 from ipaddress import ip_address
 
@@ -26,7 +26,7 @@ ASKED = [
     ("//api.openai.com/v1/chat", None),
     ("not-a-valid-url", None),
     ("", None),
-    # One part of a path, and no more.
+    # A single * matches exactly one path segment.
     ("https://api.anthropic.com/v1/messages", "https://api.anthropic.com/v1/messages"),
     ("https://api.anthropic.com/v1/messages/batches", None),
     ("https://api.anthropic.com/v1/../admin", None),
@@ -39,12 +39,12 @@ ASKED = [
     ("https://api.anthropic.com/x/..\\v1/messages", "https://api.anthropic.com/v1/messages"),
     ("http://models:8000/v1/chat/a/tokens", "http://models:8000/v1/chat/a/tokens"),
     ("http://models:8000/v1/chat/a/b/tokens", None),
-    # Below a domain, and not the domain.
+    # A wildcard matches subdomains, but not the domain itself.
     ("https://a.b.example.com/api/x/y", "https://a.b.example.com/api/x/y"),
     ("https://example.com/api/x", None),
     ("https://notexample.com/api/x", None),
     ("https://a.example.com/other", None),
-    # Addresses: those that are named, however they are written.
+    # An IP address matches only if a pattern names it, in any notation.
     ("http://localhost:1/x", "http://localhost:1/x"),
     ("http://127.0.0.1:1/x", None),
     ("http://10.0.0.5:8000/x", "http://10.0.0.5:8000/x"),
@@ -54,22 +54,22 @@ ASKED = [
 ]
 
 
-@pytest.mark.parametrize(("url", "sent"), ASKED)
-def test_a_url_is_let_in_as_what_it_is_to_servers(url: str, sent: str | None) -> None:
+@pytest.mark.parametrize(("url", "expected"), ASKED)
+def test_a_url_is_let_in_as_what_it_is_to_servers(url: str, expected: str | None) -> None:
     target = Allowed(PATTERNS).target(url)
-    assert (target and target.url) == sent
+    assert (target and target.url) == expected
 
 
 def test_a_wildcard_lets_in_no_private_address() -> None:
     anyone = Allowed(["http://*/**", "http://*:*/**"])
     assert anyone.target("http://93.184.215.14/") is not None
-    assert anyone.target("http://example.com/") is not None  # of which each address is looked at when it is resolved
+    assert anyone.target("http://example.com/") is not None  # The resolver checks its addresses later.
     for host in ("127.0.0.1", "169.254.169.254", "2852039166", "0", "[::ffff:10.0.0.1]", "[fd00::1]", "192.168.1.1"):
         assert anyone.target(f"http://{host}/") is None
 
 
 def test_a_host_that_is_named_for_one_thing_is_anywhere_for_that_only() -> None:
-    """A wildcard beside it let in every port and path of it, though it is inside."""
+    """Regression: an unrelated wildcard pattern allowed every port and path of a named private host."""
     allowed = Allowed(["https://*:*", "http://agents.default.svc/hooks"])
     named, other = (
         allowed.target("http://agents.default.svc/hooks"),

@@ -1,4 +1,4 @@
-"""Servers of all kinds on loopback, and what is made of their answers."""
+"""The outbound HTTP client against well-behaved and faulty loopback servers."""
 
 import asyncio
 import gzip
@@ -19,7 +19,7 @@ CHUNKED = OK + b"transfer-encoding: chunked\r\n\r\n"
 
 
 def saying(said: bytes, *, ends: bool = True) -> Server:
-    """A server that says this; unless it ``ends``, it waits for the client to leave."""
+    """Return a handler that sends fixed bytes. Unless ``ends`` is true, it then waits for the client to close."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\nbody")
@@ -32,7 +32,7 @@ def saying(said: bytes, *, ends: bool = True) -> Server:
 
 @asynccontextmanager
 async def asking(server: Server, *, anywhere: bool = True) -> AsyncIterator[Ask]:
-    """Ask a server that answers so, and then ends the connection."""
+    """Start a server that runs a handler and closes the connection. Yield a function that sends it a request."""
     ended: set[asyncio.Event] = set()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -86,7 +86,7 @@ async def test_a_request_is_what_was_given_and_no_more() -> None:
     assert lines[0] == "POST /a%2Fb?c=%20 HTTP/1.1"
     names = sorted(line.partition(":")[0].lower() for line in lines[1:] if line)
     assert names == ["accept-encoding", "content-length", "host", "x-a", "x-a"]
-    assert heads[1] == heads[0], "no cookie is kept"
+    assert heads[1] == heads[0], "cookies must not be stored"
 
 
 TEXT = "a\rb\r\nc\n\n: ä\x00€".encode()
@@ -120,7 +120,7 @@ async def test_what_breaks_off_or_lies_is_no_whole_answer() -> None:
 
 
 def test_what_is_no_piece_is_found_whenever_it_comes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Behind pieces that were read, nobody was told that the connection had ended."""
+    """Regression: after a malformed chunk, aiohttp closed the connection without waking the reader."""
     monkeypatch.setattr(client, "SILENCE_S", 1.0)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -143,12 +143,11 @@ def test_what_is_no_piece_is_found_whenever_it_comes(monkeypatch: pytest.MonkeyP
 async def test_who_does_not_answer_is_named() -> None:
     for said in (b"", b"nonsense\r\n\r\n", OK + b"x: " + b"y" * 100_000 + b"\r\n\r\n"):
         async with asking(saying(said)) as ask:
-            with pytest.raises(UpstreamError, match="localhost could not be asked: "):
+            with pytest.raises(UpstreamError, match="request to localhost failed: "):
                 await ask()
 
 
 def test_silence_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "SILENCE_S", 0.1)
     monkeypatch.setattr(client, "SILENCE_S", 0.1)
 
     @run

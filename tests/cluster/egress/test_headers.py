@@ -1,4 +1,4 @@
-"""Headers on their way through."""
+"""Filtering of forwarded headers."""
 
 from durable_streams_cluster.egress.headers import back, onward, unchanged
 
@@ -29,4 +29,4 @@ def test_an_answer_comes_back_without_what_was_of_its_connection() -> None:
     length = (b"content-length", b"3")
     given = [length, (b"transfer-encoding", b"chunked"), (b"access-control-allow-origin", b"x"), (b"x-a", b"1")]
     assert back(given) == [length, (b"x-a", b"1")]
-    assert back([*given, (b"content-encoding", b"gzip")]) == [(b"x-a", b"1")]  # it was decoded here
+    assert back([*given, (b"content-encoding", b"gzip")]) == [(b"x-a", b"1")]  # The body was decompressed.

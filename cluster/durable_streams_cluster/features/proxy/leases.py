@@ -1,8 +1,8 @@
-"""Who is still there: each process that stores responses keeps a stream alive, and the others look at it.
+"""Liveness leases of the processes that record responses.
 
-The stream is empty and lives for a few seconds; reading it renews that (PROTOCOL 5.1). So there is no clock to compare,
-and none but the cluster decides. Whoever is held dead and is not loses nothing that it was told is stored: its
-responses are closed, which it finds out with its next append.
+Each process keeps an empty stream with a TTL of a few seconds alive by reading it (PROTOCOL 5.1). Other processes check
+whether that stream exists. Only the cluster decides on expiry, so no clocks are compared. A process that is wrongly
+considered dead loses no acknowledged data: its responses are closed, which it discovers with its next append.
 """
 
 import asyncio
@@ -17,38 +17,48 @@ from durable_streams_cluster.streams.commands import Create
 LIFE_S = 4
 RENEWAL_S = 1.0
 LOOK_S = 1.0
-"""How old an answer may be."""
+"""How long a successful liveness check is cached, and how often a live read repeats the check."""
 REMEMBERED = 1000
-"""Processes of which the last answer is kept."""
+"""The maximum number of processes in the liveness cache."""
 
 
 class Leases:
-    """Of this process, and its view of the others."""
+    """The lease of this process, and a cached view of the leases of other processes."""
 
     def __init__(self, streams: Streams, owner: str, clock: Clock, wanted: Callable[[], bool]) -> None:
-        """``owner``: this process's name, which none has had before; ``wanted``: whether it still needs to be there."""
+        """Create the manager without acquiring the lease.
+
+        Args:
+            streams: The stream service that stores the leases.
+            owner: The ID of this process. It must never have been used before.
+            clock: The clock for the liveness cache.
+            wanted: A function that returns whether this process still needs its lease.
+        """
         self.owner = owner
         self._streams = streams
         self._clock = clock
         self._wanted = wanted
         self._renewing: asyncio.Task[None] | None = None
         self._seen: dict[str, int] = {}
-        """Who was there, and when (steady ms). Who was not may be by now, with the next response: that is not kept."""
+        """The monotonic time (ms) at which each process was last seen alive.
+
+        Negative results are not cached, because an idle process reacquires its lease with its next response.
+        """
 
     async def hold(self) -> None:
-        """Be there from now on. Raises ClusterError."""
+        """Acquire the lease, and renew it in the background while it is needed. Raises ClusterError."""
         if self._renewing is None or self._renewing.done():
             await self._renew()
             self._renewing = asyncio.create_task(self._keep_on(), name="proxy lease")
 
     async def aclose(self) -> None:
-        """Be there no more."""
+        """Stop renewing the lease, which then expires."""
         if self._renewing is not None:
             self._renewing.cancel()
             await asyncio.wait({self._renewing})
 
     async def lives(self, owner: str) -> bool:
-        """Whether a process is there, or was a second ago. Raises ClusterError."""
+        """Return whether a process holds its lease, or did within the last second. Raises ClusterError."""
         if owner == self.owner:
             return True
         now_ms = self._clock.steady_ms()
@@ -65,7 +75,7 @@ class Leases:
     async def _keep_on(self) -> None:
         await asyncio.sleep(RENEWAL_S)
         while self._wanted():
-            with contextlib.suppress(ClusterError):  # Then nobody else is told that it ended, either.
+            with contextlib.suppress(ClusterError):  # While the cluster is unavailable, others cannot see an expiry.
                 await self._renew()
             await asyncio.sleep(RENEWAL_S)
 

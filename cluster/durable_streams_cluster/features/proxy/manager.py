@@ -1,4 +1,4 @@
-"""Responses of other servers under way: each has a pump, and is ended by whoever finds that it has none."""
+"""Tracking of upstream responses in flight, and cleanup of responses whose recording process has died."""
 
 import asyncio
 import contextlib
@@ -20,11 +20,11 @@ from durable_streams_cluster.features.proxy.recorder import Pump
 log = logging.getLogger(__name__)
 
 LAST_S = 1.0
-"""For what was received until the end to be stored."""
+"""The time reserved at the end of shutdown for storing data that was already received."""
 
 
 class Responses:
-    """Those that this process stores, and a view of all others."""
+    """The owner of this process's recorders, and the access point for responses that other processes record."""
 
     def __init__(self, config: ProxyConfig, streams: Streams, limits: Limits, clock: Clock, rng: Random) -> None:
         self._config = config
@@ -34,7 +34,7 @@ class Responses:
         self._rng = rng
         self._pumps: dict[str, tuple[Pump, asyncio.Task[None]]] = {}
         self._guards: dict[str, tuple[asyncio.Task[None], int]] = {}
-        """Of responses that others store and somebody reads here: who looks after them, and for how many."""
+        """The monitor task and the number of local live readers, for each response that another process records."""
         self._asking = 0
         self._draining = False
         self._leases = Leases(streams, self._id(), clock, lambda: bool(self._pumps or self._asking))
@@ -43,15 +43,16 @@ class Responses:
     def _id(self) -> str:
         return str(UUID(int=self._rng.getrandbits(128), version=4))
 
-    # -------------------------------------------------------------------------------------------------------- storing
+    # ------------------------------------------------------------------------------------------------------ recording
 
     @contextlib.contextmanager
     def room(self) -> Iterator[None]:
-        """For one more. Raises Overloaded, ShuttingDown."""
+        """Reserve capacity for one upstream request. Raises Overloaded or ShuttingDown."""
         if self._draining:
-            raise ShuttingDown("this node is shutting down; nobody was asked")
+            raise ShuttingDown("this node is shutting down; the upstream request was not sent")
         if self._asking + len(self._pumps) >= self._config.max_requests:
-            raise Overloaded(f"{self._config.max_requests} requests to other servers are under way; nobody was asked")
+            limit = self._config.max_requests
+            raise Overloaded(f"too many upstream requests in flight (limit {limit}); the request was not sent")
         self._asking += 1
         try:
             yield
@@ -59,20 +60,26 @@ class Responses:
             self._asking -= 1
 
     async def store(self, reply: Reply, content_type: str, owner: str | None) -> tuple[str, int]:
-        """Store the body as it comes, from now on; the response's id, and the Unix second at which it is gone.
+        """Start recording a response body in the background. Call this inside ``room``.
 
-        To be called with ``room``. ``owner``: who asked for it, if that is known.
+        Args:
+            reply: The upstream response.
+            content_type: The content type of the upstream response.
+            owner: The principal that owns the streams, if the request has one.
+
+        Returns:
+            The response ID, and the Unix time in seconds at which the recording expires.
 
         Raises:
-            ClusterError: nothing is stored.
-            RefusedError: neither.
+            ClusterError: The cluster is unavailable. Nothing is recorded.
+            RefusedError: A stream could not be created. Nothing is recorded.
         """
         response, expires_s = self._id(), self._clock.wall_ms() // 1000 + self._config.ttl_s
         await self._leases.hold()
         await self.ledger.open(response, Opened(content_type, self._leases.owner), expires_s * 1000, owner)
         sizes = self._config.max_bytes, self._limits.max_append_bytes
         pump = Pump(self._streams, self.ledger, response, reply, *sizes)
-        task = asyncio.create_task(pump.run(), name="proxy pump")
+        task = asyncio.create_task(pump.run(), name="proxy recorder")
         self._pumps[response] = pump, task
         task.add_done_callback(lambda done: self._ended(response, done))
         return response, expires_s
@@ -80,14 +87,14 @@ class Responses:
     def _ended(self, response: str, task: asyncio.Task[None]) -> None:
         del self._pumps[response]
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("a response was not stored to its end: %s", response, exc_info=error)
+            log.error("failed to record upstream response", exc_info=error, extra={"fields": {"response_id": response}})
 
     def drain(self) -> None:
-        """Begin no more."""
+        """Reject new upstream requests."""
         self._draining = True
 
     async def finish(self, timeout_s: float) -> None:
-        """Let those under way come to their end, or end them before the time is up."""
+        """Wait for recordings in flight, and end the remaining ones with an error before ``timeout_s`` expires."""
         self.drain()
         tasks = [task for _, task in self._pumps.values()]
         if tasks:
@@ -96,7 +103,7 @@ class Responses:
             pump.stop(Ending.ERROR)
         left = [task for _, task in self._pumps.values()]
         if left:
-            log.warning("%d responses of other servers end here, incomplete", len(left))
+            log.warning("shutdown is truncating upstream responses", extra={"fields": {"responses": len(left)}})
             await asyncio.wait(left, timeout=LAST_S)
         ending = [*(task for _, task in self._pumps.values()), *(task for task, _ in self._guards.values())]
         for task in ending:
@@ -104,12 +111,15 @@ class Responses:
         await asyncio.gather(*ending, return_exceptions=True)
         await self._leases.aclose()
 
-    # -------------------------------------------------------------------------------------------------------- looking
+    # -------------------------------------------------------------------------------------------------------- reading
 
     async def find(self, response: str) -> Entry | None:
-        """What is known of a response, whose body is closed if nobody is left who could add to it. None: it is gone.
+        """Return a response's metadata, or None if the response does not exist.
 
-        Raises ClusterError.
+        If the recording process has lost its lease, this first closes the body.
+
+        Raises:
+            ClusterError: The cluster is unavailable.
         """
         entry = await self.ledger.find(response)
         if entry is None or entry.closed or response in self._pumps or await self._leases.lives(entry.opened.owner):
@@ -119,7 +129,7 @@ class Responses:
 
     @contextlib.asynccontextmanager
     async def read(self, response: str, entry: Entry) -> AsyncIterator[None]:
-        """While a response is read live: see to it that it ends, should the one who stores it die."""
+        """Monitor a response during a live read, so that the read ends if the recording process dies."""
         if entry.closed or response in self._pumps:
             yield
             return
@@ -138,7 +148,7 @@ class Responses:
         entry: Entry | None = None
         while entry is None or not entry.closed:
             await asyncio.sleep(LOOK_S)
-            with contextlib.suppress(ClusterError):  # Then nobody reads anything new, either.
+            with contextlib.suppress(ClusterError):  # While the cluster is unavailable, readers are stalled anyway.
                 entry = await self.find(response)
                 if entry is None:
                     return

@@ -1,12 +1,12 @@
-"""What is known of each response, in streams that no client writes; any process may read and end them.
+"""Storage of response metadata in internal streams. Clients cannot write them, but any process can read and close them.
 
 ::
 
-    __ds/proxy/ID         the body, as it came
-    __ds/proxy/ID/about   two JSON messages: ``Opened``, and with its closure ``Ended``
+    __ds/proxy/ID         the response body, unmodified
+    __ds/proxy/ID/about   two JSON messages: ``Opened``, and then ``Ended``, which closes the stream
 
-The second one decides: who closes it has said how the response ended, and all others find it closed. Only then is the
-body closed, so that who reads a closed body can be told.
+The first process to close the metadata stream decides the outcome; later attempts find the stream closed. The body is
+closed only afterwards, so a reader of a closed body can always look up the outcome.
 """
 
 from enum import Enum
@@ -20,71 +20,78 @@ from durable_streams_cluster.streams.outcomes import Created
 
 JSON = "application/json"
 BINARY = "application/octet-stream"
-"""Of every body. As JSON it would be taken apart, and as events a client would take it for the protocol's own."""
+"""The content type of every body.
+
+The server would split a JSON body into messages, and clients would mistake an event stream for the protocol's own SSE.
+"""
 REMEMBERED = 10_000
-"""Responses of which the unchanging part is kept in memory."""
+"""The maximum number of responses in the metadata cache."""
 
 
 class Ending(Enum):
-    """How a response ended."""
+    """The way a response ended, as reported in the ``Upstream-Outcome`` header."""
 
     COMPLETE = "complete"
     ABORTED = "aborted"
-    """Somebody wanted no more of it."""
+    """A client aborted the response."""
     ERROR = "error"
-    """The server that was asked broke off, or the one that asked it died."""
+    """The upstream connection failed, or the recording process stopped."""
     TIMEOUT = "timeout"
     TOO_LARGE = "too-large"
 
 
 class Opened(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What is known from the beginning."""
+    """The first message of the metadata stream."""
 
     content_type: str
-    """As the server that was asked named it."""
+    """The content type of the upstream response."""
     owner: str
-    """The process that asks; see ``lease``."""
+    """The ID of the recording process; see ``leases``."""
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """What is known at the end."""
+    """The last message of the metadata stream."""
 
-    ending: Ending
+    ending: Ending = msgspec.field(name="ending")  # The stored JSON key.
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One response."""
+    """The known state of one response."""
 
     opened: Opened
     ending: Ending | None
-    """None: it goes on."""
+    """The outcome, or None while the response is in flight."""
     closed: bool = False
-    """Nothing is added to the body any more, for sure."""
+    """True if the body stream is known to be closed."""
 
 
 class RefusedError(Exception):
-    """A stream could not be made; the outcome says why."""
+    """A response's stream could not be created. The message names the result of the create command."""
 
 
 def body_path(response: str) -> str:
-    """The stream of a response's body."""
+    """Return the path of a response's body stream."""
     return f"__ds/proxy/{response}"
 
 
 def about_path(response: str) -> str:
-    """The stream of what else is known of it."""
+    """Return the path of a response's metadata stream."""
     return f"{body_path(response)}/about"
 
 
 class Ledger:
-    """Every call may raise ClusterError; each may be made again."""
+    """A cached store of response metadata. Every method may raise ClusterError and is safe to retry."""
 
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
         self._entries: dict[str, Entry] = {}
 
     async def open(self, response: str, opened: Opened, expires_at_ms: int, owner: str | None) -> None:
-        """Begin a response, of ``owner``; all of it is gone at ``expires_at_ms`` (Unix). Raises RefusedError."""
+        """Create a response's two streams, which belong to ``owner`` and expire at Unix time ``expires_at_ms``.
+
+        Raises:
+            RefusedError: A stream could not be created.
+        """
         about = msgspec.json.encode(opened)
         made = (
             Create(about_path(response), JSON, None, expires_at_ms, False, about, None, owner=owner),
@@ -97,7 +104,10 @@ class Ledger:
         self._remember(response, Entry(opened, None))
 
     async def find(self, response: str, *, fresh: bool = False) -> Entry | None:
-        """What is known of a response; None: there is none. Unless ``fresh``, it may have ended since."""
+        """Return a response's metadata, or None if it does not exist.
+
+        Unless ``fresh`` is true, a cached result may report a response that has ended as still in flight.
+        """
         entry = self._entries.get(response)
         if entry is not None and (entry.ending is not None or not fresh):
             return entry
@@ -110,12 +120,12 @@ class Ledger:
         return self._remember(response, Entry(msgspec.json.decode(opened, type=Opened), ending, closed))
 
     async def end(self, response: str, ending: Ending) -> None:
-        """Say how it ended, unless that is known already. Who stores it learns it, and closes the body."""
+        """Record the outcome, unless there already is one. The recorder notices this and closes the body."""
         ended = msgspec.json.encode(Ended(ending))
         await self._streams.append(Append(about_path(response), JSON, ended, True, None, None))
 
     async def settle(self, response: str, ending: Ending) -> None:
-        """The same for one whom nobody stores any more: its readers are told that nothing more comes."""
+        """Record the outcome and close the body of a response that is no longer being recorded."""
         found = await self._streams.head(body_path(response))
         if isinstance(found, Described) and not found.closed:
             await self.end(response, ending)
@@ -125,7 +135,7 @@ class Ledger:
             self._entries[response] = replace(entry, closed=True)
 
     async def delete(self, response: str) -> None:
-        """Forget it. Who stores it finds it gone, and stops."""
+        """Delete both streams of a response. Its recorder notices this and stops."""
         self._entries.pop(response, None)
         for answer in [self._streams.delete(Delete(path(response))) for path in (about_path, body_path)]:
             await answer

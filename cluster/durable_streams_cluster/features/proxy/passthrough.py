@@ -1,6 +1,7 @@
-"""``/x/NAME/...``: requests go on to another server as they are, and answers come back so, with a ``Location``.
+"""Pass-through routes (``/x/NAME/...``), which forward requests and responses and add a ``Location`` header.
 
-Whoever asked may leave, or lose the connection: the answer is stored to its end, and read from there.
+A successful response is recorded to completion even if the client disconnects. The client can then resume it from the
+``Location`` URL.
 """
 
 import asyncio
@@ -23,11 +24,11 @@ from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.offsets import Offset
 
 LOOK_S = 60.0
-"""A reader that was not woken for so long looks by itself."""
+"""How long a reader waits for a notification before it polls the stream."""
 
 
 class Routes:
-    """See ``http_api.extensions.Api``."""
+    """The ``http_api.extensions.Api`` for the pass-through routes."""
 
     def __init__(
         self,
@@ -39,7 +40,11 @@ class Routes:
         upstreams: Upstreams,
         page_bytes: Callable[[], int | None],
     ) -> None:
-        """``routes``: names, and URLs without a slash at the end; ``page_bytes``: of one read."""
+        """Create the API.
+
+        ``routes`` maps each route name to its base URL, without a trailing slash. ``page_bytes`` returns the current
+        size limit of one read.
+        """
         self._routes = routes
         self._proxy = proxy
         self._gateway = gateway
@@ -49,10 +54,10 @@ class Routes:
         self._page_bytes = page_bytes
 
     def drain(self) -> None:
-        """See ``http_api.extensions.Api``."""
+        """Do nothing: ``ProxyApi`` drains the shared response manager."""
 
     async def serve(self, request: Request) -> Response | None:
-        """See ``http_api.extensions.Api``."""
+        """Forward a request and stream the response. Return None, or an error response that is still to be sent."""
         try:
             owner = await self._check(request)
             target = self._target(request)
@@ -75,19 +80,22 @@ class Routes:
         name, slash, rest = request.path[len(paths.ROUTES) :].decode("latin-1").partition("/")
         base = self._routes.get(name)
         if base is None:
-            raise refusal(404, "NOT_FOUND", "no such route: they are named by the setting proxy.routes")
+            raise refusal(404, "NOT_FOUND", "no such route; routes are defined by the proxy.routes setting")
         if request.method not in METHODS:
-            raise refusal(405, "METHOD_NOT_ALLOWED", f"this route takes {', '.join(METHODS)}")
+            raise refusal(405, "METHOD_NOT_ALLOWED", f"method must be one of {', '.join(METHODS)}")
         query = request.query.decode("latin-1")
         url = allowlist.parse(f"{base}{slash}{rest}{'?' if query else ''}{query}")
         if url is None or allowlist.climbs(rest) or not f"{url.href}/".startswith((f"{base}/", f"{base}?")):
-            raise refusal(403, "UPSTREAM_NOT_ALLOWED", "this path leaves what the route stands for")
+            raise refusal(403, "UPSTREAM_NOT_ALLOWED", "the path escapes the route's base URL")
         return Target(url.href, url.hostname.strip("[]"), anywhere=True)
 
     async def _store(
         self, request: Request, reply: Reply, owner: str | None
     ) -> tuple[str | None, list[tuple[bytes, bytes]]]:
-        """Store a success. What cannot be stored now is handed on all the same: it was asked for, and perhaps paid."""
+        """Start recording a successful response. Return its ID (None if it is not recorded) and the extra headers.
+
+        A response that cannot be recorded is still forwarded, because the client may already have paid for it.
+        """
         given = dict(reply.headers)
         if not 200 <= reply.status < 300 or reply.status == 204:
             return None, []
@@ -96,17 +104,24 @@ class Routes:
             response, expires_s = await self._responses.store(reply, content_type, owner)
         except (ClusterError, RefusedError):
             return None, []
-        # Its own Location, of a 201, says something else, and whoever asked relies on it.
+        # Keep the upstream's own Location (of a 201, for example), because the client relies on it.
         name = b"content-location" if b"location" in given else b"location"
         return response, [(name, self._proxy.location(request, response, expires_s))]
 
     async def _check(self, request: Request) -> str | None:
-        """Authorization is for the other server: who asks says who they are as to any proxy (RFC 9110 11.7.2)."""
+        """Authorize the request by its ``Proxy-Authorization`` header (RFC 9110 11.7.2), and return the owner.
+
+        The ``Authorization`` header belongs to the upstream server.
+        """
         scheme, _, token = dict(request.headers).get(b"proxy-authorization", b"").decode("latin-1").partition(" ")
         return await self._gateway.check_proxy(token.strip() if scheme.lower() == "bearer" else None)
 
     async def _follow(self, response: str, receive: Receive, send: Send) -> None:
-        """The body from where it is stored: who takes it slowly holds up nobody. Raises BrokenOff: it is not whole."""
+        """Send the body from its stream, so that a slow client does not slow down the recording.
+
+        Raises:
+            BrokenOff: The client disconnected, or the body is incomplete or cannot be read.
+        """
         leaving = asyncio.ensure_future(_left(receive))
         at: Offset | From = From.START
         fresh = True

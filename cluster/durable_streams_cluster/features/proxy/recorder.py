@@ -1,4 +1,4 @@
-"""Stores the body of a response while it arrives, exactly once, and says how it ended."""
+"""Exactly-once recording of an upstream response body and its outcome."""
 
 import asyncio
 import contextlib
@@ -13,28 +13,28 @@ from durable_streams_cluster.streams.commands import Append, Producer
 from durable_streams_cluster.streams.outcomes import Appended
 
 PIECE_BYTES = 4096
-"""So much is stored at once."""
+"""The amount of buffered data that is appended without delay."""
 PACE_S = 0.05
-"""What is less waits until so long after the last time: a lone token does not wait at all."""
+"""The minimum time between smaller appends. A token that arrives after a pause is therefore appended immediately."""
 HELD_BYTES = 64 * 1024
-"""What arrived and is not stored; with more, the server that sends it has to wait."""
+"""The buffer limit. A full buffer pauses reading, which applies backpressure to the upstream server."""
 FIRST_WAIT_S, LAST_WAIT_S = 0.05, 1.0
-"""Before a write that was refused is tried again."""
+"""The bounds of the exponential backoff for failed requests to the cluster."""
 
 T = TypeVar("T")
 
 
 class _GoneError(Exception):
-    """The stream takes no more: it was closed or deleted elsewhere."""
+    """Another process closed or deleted the response's stream."""
 
 
 class Pump:
-    """One response, from when its head is here until its stream is closed."""
+    """The recorder of one response, from the arrival of its headers until its stream is closed."""
 
     def __init__(
         self, streams: Streams, ledger: Ledger, response: str, reply: Reply, max_bytes: int, append_bytes: int
     ) -> None:
-        """``max_bytes``: of the response; ``append_bytes``: of one append."""
+        """Create a recorder. ``max_bytes`` limits the whole body, and ``append_bytes`` limits one append."""
         self._streams = streams
         self._ledger = ledger
         self._response = response
@@ -50,7 +50,7 @@ class Pump:
         self._room = asyncio.Event()
 
     async def run(self) -> None:
-        """Until the stream is closed."""
+        """Record the body, store the outcome, and close the stream."""
         with self._streams.watch(about_path(self._response)) as about:
             about.call(self._look)
             receiving = asyncio.ensure_future(self._receive())
@@ -66,17 +66,17 @@ class Pump:
         await _surely(lambda: self._ledger.settle(self._response, ending))
 
     def stop(self, ending: Ending) -> None:
-        """Take no more from the server that sends it; what is here is still stored."""
+        """Stop reading from the upstream server. Data that is already buffered is still stored."""
         if self._ending is None:
             self._ending = ending
         self._changed.set()
 
     def _look(self) -> None:
-        """Somebody may have ended it elsewhere."""
+        """Schedule a metadata check, because another process may have ended the response."""
         self._moved = True
         self._changed.set()
 
-    # --------------------------------------------------------------------------------------------------------- arriving
+    # -------------------------------------------------------------------------------------------------------- receiving
 
     async def _receive(self) -> None:
         try:
@@ -116,7 +116,7 @@ class Pump:
                 await self._append(bytes(self._held[: self._most]))
 
     async def _until_due(self) -> None:
-        """Until much is here, or something for long enough; or it is over."""
+        """Wait until the buffer is due to be flushed, the metadata has changed, or the response has ended."""
         loop = asyncio.get_running_loop()
         while not (self._moved or self._ending or len(self._held) >= PIECE_BYTES):
             self._changed.clear()
@@ -139,7 +139,7 @@ class Pump:
 
 
 async def _surely(ask: Callable[[], Awaitable[T]]) -> T:
-    """Ask until it is known. What is asked for here may be asked for twice: it is done once."""
+    """Retry an idempotent operation with backoff until it succeeds or fails permanently."""
     wait_s = FIRST_WAIT_S
     while True:
         try:

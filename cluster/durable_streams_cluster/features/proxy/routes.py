@@ -1,4 +1,4 @@
-"""The proxy over HTTP: have another server asked, read its answer, end it, forget it (PROXY_PROTOCOL 4 to 7)."""
+"""The ``/v1/proxy`` API: create, read, abort and delete proxied responses (PROXY_PROTOCOL 4 to 7)."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -26,11 +26,11 @@ from durable_streams_cluster.http_api.responses import CLOSED, Header, Response
 
 METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
 ERROR_BYTES = 64 * 1024
-"""Of the body of an answer that is no success, handed on."""
+"""The maximum size of an upstream error body that is forwarded to the client."""
 
 
 class ProxyError(Exception):
-    """A request that is refused, as it is answered."""
+    """A failed proxy request, with the HTTP response to send."""
 
     def __init__(self, response: Response) -> None:
         super().__init__(response.status)
@@ -40,13 +40,13 @@ class ProxyError(Exception):
 def refusal(
     code: int, name: str, message: str, headers: tuple[Header, ...] = (), field: str | None = None
 ) -> ProxyError:
-    """An error with a JSON body (PROXY_PROTOCOL 11); ``field``: the header or parameter that is wrong."""
+    """Build an error with a JSON body (PROXY_PROTOCOL 11). ``field`` names the invalid header or parameter."""
     details = {} if field is None else {"field": field}
     return ProxyError(status.problem(code, name, message, headers, **details))
 
 
 class ProxyApi:
-    """See ``http_api.extensions.Api``."""
+    """The ``http_api.extensions.Api`` for ``/v1/proxy``."""
 
     def __init__(
         self, config: ProxyConfig, gateway: Gateway, responses: Responses, upstreams: Upstreams, clock: Clock
@@ -59,11 +59,11 @@ class ProxyApi:
         self._clock = clock
 
     def drain(self) -> None:
-        """See ``http_api.extensions.Api``."""
+        """Reject new upstream requests."""
         self._responses.drain()
 
     async def serve(self, request: Request) -> Response | None:
-        """See ``http_api.extensions.Api``."""
+        """Handle a request. Return its response, or None if the response has already been streamed."""
         try:
             response = request.path[len(paths.PROXY) :].decode("latin-1").strip("/")
             return await self._serve(request, response, _parameters(request.query))
@@ -91,37 +91,39 @@ class ProxyApi:
                     await self._responses.ledger.delete(response)
                 return Response(204, [*COMMON])
             case _:
-                message = "no such route: there are POST /v1/proxy, and GET, HEAD, PATCH and DELETE /v1/proxy/<id>"
+                message = "no such route; use POST /v1/proxy, or GET, HEAD, PATCH or DELETE /v1/proxy/<id>"
                 raise refusal(404, "NOT_FOUND", message)
 
-    # -------------------------------------------------------------------------------------------------------- who asks
+    # -------------------------------------------------------------------------------------------------- authentication
 
     async def _authenticate(self, request: Request, query: Mapping[str, str]) -> str | None:
-        """By a secret in the query, else in the header (PROXY_PROTOCOL 9.1); or by a token that allows it.
+        """Authenticate a request by a proxy secret (PROXY_PROTOCOL 9.1) or a token with the ``proxy`` scope.
+
+        The ``secret`` query parameter takes precedence over the ``Authorization`` header.
 
         Returns:
-            Whose the response is. Who knows the secret is not known.
+            The owner of the response, or None if the request used a secret, which identifies no principal.
         """
         given = query.get("secret", "")
         if not given:
             scheme, _, rest = dict(request.headers).get(b"authorization", b"").decode("latin-1").partition(" ")
             given = rest.strip() if scheme.lower() == "bearer" else ""
         if not given:
-            raise refusal(401, "MISSING_SECRET", "give a secret: ?secret=..., or Authorization: Bearer ...")
+            raise refusal(401, "MISSING_SECRET", "missing proxy secret; use ?secret=... or Authorization: Bearer ...")
         if signed_urls.is_secret(self._secrets, given):
             return None
         if not self._gateway.asks_who:
-            raise refusal(401, "INVALID_SECRET", "this is not a secret of this proxy")
+            raise refusal(401, "INVALID_SECRET", "invalid proxy secret")
         return await self._gateway.check_proxy(given)
 
     def _verify(self, response: str, query: Mapping[str, str]) -> None:
         expires, signature = query["expires"], query["signature"]
         verdict = signed_urls.verify(self._secrets, response, expires, signature, self._clock.wall_ms() / 1000)
         if verdict is not Verdict.GOOD:
-            raise refusal(401, verdict.value, "ask for a new URL: this one has expired, or was changed")
+            raise refusal(401, verdict.value, "the signed URL has expired or is invalid; request a new one")
 
     def location(self, request: Request, response: str, expires_s: int) -> bytes:
-        """A URL that reads and ends a response, until ``expires_s`` (Unix seconds)."""
+        """Return a signed URL that authorizes reading and aborting a response until Unix time ``expires_s``."""
         signature = signed_urls.sign(self._secrets[0], response, str(expires_s))
         query = f"{response}?expires={expires_s}&signature={signature}"
         return request.origin + paths.PROXY + query.encode()
@@ -138,7 +140,7 @@ class ProxyApi:
                 response, expires_s = await self._responses.store(reply, content_type, owner)
             except (ClusterError, RefusedError) as error:
                 reply.close()
-                raise refusal(502, "STORAGE_ERROR", f"it could not be stored: {error}", _upstream(502)) from None
+                raise refusal(502, "STORAGE_ERROR", f"failed to store the response: {error}", _upstream(502)) from None
             except BaseException:
                 reply.close()
                 raise
@@ -147,10 +149,10 @@ class ProxyApi:
         return Response(201, [*COMMON, location, kind, (b"cache-control", b"no-store")])
 
     def _asked(self, headers: RawHeaders) -> tuple[str, Target]:
-        """What is to be asked of whom (PROXY_PROTOCOL 4.1)."""
+        """Validate the ``Upstream-*`` headers, and return the method and target (PROXY_PROTOCOL 4.1)."""
         urls = [value for name, value in headers if name == b"upstream-url"]
         if len(urls) != 1:
-            raise refusal(400, "MISSING_UPSTREAM_URL", "give one URL that is to be asked for", field="Upstream-URL")
+            raise refusal(400, "MISSING_UPSTREAM_URL", "exactly one Upstream-URL is required", field="Upstream-URL")
         method = dict(headers).get(b"upstream-method", b"").decode("latin-1").upper()
         rule = f"Upstream-Method must be one of {', '.join(METHODS)}"
         if not method:
@@ -159,7 +161,7 @@ class ProxyApi:
             raise refusal(400, "INVALID_UPSTREAM_METHOD", rule, field="Upstream-Method")
         target = self._allowed.target(urls[0].decode("latin-1"))
         if target is None:
-            raise refusal(403, "UPSTREAM_NOT_ALLOWED", "Upstream-URL matches no pattern of the setting proxy.allow")
+            raise refusal(403, "UPSTREAM_NOT_ALLOWED", "Upstream-URL does not match any pattern in proxy.allow")
         return method, target
 
     async def _read(self, request: Request, response: str) -> Response | None:
@@ -185,7 +187,7 @@ class ProxyApi:
         return await self._told(await self._gateway.head(body_path(response)), response, entry)
 
     async def _told(self, found: Response, response: str, entry: Entry) -> Response:
-        """What the protocol says of its body, and what is known besides."""
+        """Add the ``Upstream-*`` headers to the result of reading a body stream. Raises ProxyError if it is gone."""
         if found.status in (404, 410):
             raise _missing()
         if CLOSED in found.headers and entry.ending is None:
@@ -195,7 +197,7 @@ class ProxyApi:
 
     async def _abort(self, response: str, query: Mapping[str, str]) -> Response:
         if not {"expires", "signature"} <= query.keys():
-            raise refusal(401, "MISSING_SIGNATURE", "only the URL that came with the response ends it")
+            raise refusal(401, "MISSING_SIGNATURE", "aborting a response requires its signed URL")
         self._verify(response, query)
         if query.get("action") != "abort":
             raise refusal(400, "INVALID_ACTION", "action must be abort", field="action")
@@ -210,13 +212,13 @@ class ProxyApi:
 
 
 class Asking:
-    """Asks another server; what goes wrong is a ``ProxyError``."""
+    """A wrapper for the upstream client that converts its failures to ``ProxyError``."""
 
     def __init__(self, upstreams: Upstreams) -> None:
         self._upstreams = upstreams
 
     async def ask(self, method: str, target: Target, headers: RawHeaders, body: bytes) -> Reply:
-        """The answer, once its head is here."""
+        """Send a request and return as soon as the response headers arrive."""
         try:
             return await self._upstreams.ask(method, target, headers, body)
         except UpstreamTimeout as error:
@@ -226,7 +228,7 @@ class Asking:
 
 
 async def _success(reply: Reply) -> str:
-    """The type of an answer that is a success; any other is raised as it is told (PROXY_PROTOCOL 4.1, 6.1)."""
+    """Return the content type of a 2xx response. Otherwise raise a ProxyError (PROXY_PROTOCOL 4.1, 6.1)."""
     content_type = dict(reply.headers).get(b"content-type", BINARY.encode())
     if 200 <= reply.status < 300:
         return content_type.decode("latin-1")
@@ -239,13 +241,13 @@ async def _success(reply: Reply) -> str:
             if len(body) >= ERROR_BYTES:
                 break
     except UpstreamError:
-        pass  # What came says more than that it broke off.
+        pass  # A partial error body is more useful to the client than the read failure.
     headers = [*COMMON, (b"content-type", content_type), (b"cache-control", b"no-store")]
     raise ProxyError(Response(502, [*headers, *_upstream(reply.status, content_type)], body[:ERROR_BYTES]))
 
 
 def _upstream(code: int, content_type: bytes = b"application/json") -> tuple[Header, ...]:
-    """On each 502: the official client makes a response of these, and throws without them."""
+    """Return the headers that every 502 needs. The official client builds its response from them, or throws."""
     return status.integer(b"upstream-status", code), (b"upstream-content-type", content_type)
 
 
@@ -257,7 +259,7 @@ def _known(entry: Entry) -> Sequence[Header]:
 
 
 def _missing() -> ProxyError:
-    return refusal(404, "STREAM_NOT_FOUND", "there is no such response: it was deleted, or has expired")
+    return refusal(404, "STREAM_NOT_FOUND", "response not found; it may have been deleted or expired")
 
 
 def _parameters(query: bytes) -> Mapping[str, str]:

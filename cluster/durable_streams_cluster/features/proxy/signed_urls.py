@@ -1,4 +1,4 @@
-"""URLs that grant reading and ending one response to whoever has them, until they expire. Pure."""
+"""Signed URLs that authorize their bearer to read and abort one response until they expire. No I/O."""
 
 import base64
 import hashlib
@@ -11,21 +11,21 @@ _SECONDS = re.compile(r"[0-9]{1,12}")
 
 
 class Verdict(Enum):
-    """What there is to say of a signature."""
+    """The result of verifying a signed URL. The value of a failure is its HTTP error code."""
 
-    GOOD = "GOOD"
+    GOOD = "VALID"
     EXPIRED = "SIGNATURE_EXPIRED"
     INVALID = "SIGNATURE_INVALID"
 
 
 def sign(secret: str, response: str, expires: str) -> str:
-    """The signature of a response's id and the Unix second, in decimal, at which it ends."""
+    """Return the HMAC-SHA256 signature of a response ID and its expiry time (Unix seconds, in decimal)."""
     digest = hmac.digest(secret.encode(), f"{response}:{expires}".encode(), hashlib.sha256)
     return base64.urlsafe_b64encode(digest).decode().rstrip("=")
 
 
 def verify(secrets: Sequence[str], response: str, expires: str, signature: str, now_s: float) -> Verdict:
-    """Whether one of ``secrets`` signed this, and it holds at ``now_s`` (Unix seconds)."""
+    """Check that a URL has not expired at Unix time ``now_s``, and that one of ``secrets`` signed it."""
     if _SECONDS.fullmatch(expires) is None or int(expires) <= now_s:
         return Verdict.EXPIRED
     given = signature.encode()
@@ -34,5 +34,5 @@ def verify(secrets: Sequence[str], response: str, expires: str, signature: str, 
 
 
 def is_secret(secrets: Sequence[str], given: str) -> bool:
-    """Whether ``given`` is one of ``secrets``."""
+    """Return whether ``given`` is one of ``secrets``, using constant-time comparison."""
     return sum(hmac.compare_digest(each.encode(), given.encode()) for each in secrets) > 0

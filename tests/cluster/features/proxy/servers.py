@@ -1,4 +1,4 @@
-"""Servers that are asked, as the test tells them; and processes that ask them, of one cluster in memory."""
+"""Fake upstream servers, and proxy processes that share one in-memory cluster."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
@@ -25,7 +25,7 @@ ASK = f"POST /v1/proxy?secret={SECRET}\nUpstream-URL: http://model/chat\nUpstrea
 
 
 class Said:
-    """An answer that comes as the test says."""
+    """An upstream response whose chunks the test supplies."""
 
     def __init__(self, status: int = 200, headers: Mapping[str, str] | None = None) -> None:
         self.status = status
@@ -33,7 +33,7 @@ class Said:
         self.headers: RawHeaders = [(name.encode(), value.encode()) for name, value in given.items()]
         self.closed = False
         self.taken = 0
-        """Pieces that somebody took."""
+        """The number of chunks that have been read."""
         self._pieces: asyncio.Queue[bytes | UpstreamError | None] = asyncio.Queue()
 
     def say(self, *pieces: bytes) -> "Said":
@@ -60,7 +60,7 @@ class Said:
 
 
 class Servers:
-    """Answers one request after the other; keeps what was asked."""
+    """An upstream client that returns prepared responses in order and records the requests."""
 
     def __init__(self, *answers: Said | UpstreamError) -> None:
         self.answers = list(answers)
@@ -78,7 +78,7 @@ class Servers:
 
 
 class Process:
-    """One process of the cluster: a gateway with a proxy behind it."""
+    """One server process: the HTTP application with the proxy enabled."""
 
     def __init__(
         self, world: World, *answers: Said | UpstreamError, seed: int = 1, guard: Guard | None = None, **config: Any
@@ -103,27 +103,27 @@ class Process:
         )
 
     async def ask(self, request: str) -> Exchange:
-        """Send a request and wait for its whole answer."""
+        """Send a request and wait for the complete response."""
         exchange = asgi.parse(request if "\n\n" in request else f"{request}\n\n")
         exchange.begin(self.app)
         await exchange.finish()
         return exchange
 
     async def begin(self, request: str) -> Exchange:
-        """Send a request; everything happens that needs no time to pass."""
+        """Send a request and run the event loop until it is idle, without advancing time."""
         exchange = asgi.parse(request if "\n\n" in request else f"{request}\n\n")
         exchange.begin(self.app)
         await settle()
         return exchange
 
     async def url(self) -> str:
-        """Have the server asked; the signed URL of its answer, without the host."""
+        """Start a proxied request, and return the signed URL of its response without the origin."""
         made = await self.ask(ASK)
         assert made.status == 201, asgi.shown(made)
         return where(made)
 
     async def die(self) -> None:
-        """As after SIGKILL: nothing of it happens any more."""
+        """Cancel all proxy tasks, to simulate SIGKILL."""
         tasks = [task for task in asyncio.all_tasks() if task.get_name().startswith("proxy")]
         for task in tasks:
             task.cancel()
@@ -131,7 +131,7 @@ class Process:
 
 
 def where(made: Exchange) -> str:
-    """The path and query of its ``Location``."""
+    """Return the path and query of a response's ``Location`` header."""
     location = made.header(b"location")
     assert location is not None
     return location.decode().removeprefix("http://h")

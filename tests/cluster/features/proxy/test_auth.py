@@ -1,4 +1,4 @@
-"""A proxy behind a gateway that knows who asks: tokens in place of its secret."""
+"""The proxy with authentication enabled, where a token can replace the proxy secret."""
 
 from durable_streams_cluster.auth.authenticator import Guard
 from durable_streams_cluster.auth.jwks import Keys
@@ -12,7 +12,7 @@ END_S = WALL_START_MS // 1000 + 60
 
 
 async def nothing(_: str) -> bytes:
-    raise OSError("nobody is asked")
+    raise OSError("unexpected JWKS request")
 
 
 def process(world: World, *answers: Said) -> Process:
@@ -30,7 +30,7 @@ def test_a_token_that_allows_it_does_what_the_secret_does() -> None:
         for scope, status in (("proxy", 201), ("all:*", 403)):
             made = await it.ask(ASK.replace(f"?secret={SECRET}", "") + f"\nauthorization: {bearer(scope)}")
             assert made.status == status, shown(made)
-        assert (await it.ask(ASK)).status == 201, "the secret is one still"
+        assert (await it.ask(ASK)).status == 201, "the secret is still accepted"
 
     simulate(main)
 

@@ -1,4 +1,4 @@
-"""How a response ends, whoever ends it, and whatever dies."""
+"""Response outcomes after completion, failure, abort, shutdown and process death."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import settle, simulate, started
 
 WITHIN_S = 10
-"""Of the death of a process, until its readers are told."""
+"""The maximum time from the death of a recording process until its readers are notified."""
 
 
 def outcome(exchange: Exchange) -> tuple[bytes, bytes | None, bytes | None]:
@@ -21,7 +21,7 @@ def test_each_way_to_end_is_told_apart() -> None:
     async def main() -> None:
         broken, late, large = Said().say(b"some"), Said().say(b"some"), Said().say(b"12345", b"67890")
         broken.fail(UpstreamError("reset"))
-        late.fail(UpstreamTimeout("nothing came"))
+        late.fail(UpstreamTimeout("timed out"))
         one = Process(await started(), broken, late, large, Said(204, {}).end(), max_bytes=7)
         found = []
         for _ in range(4):
@@ -45,7 +45,7 @@ def test_readers_are_told_when_the_process_that_stores_it_dies() -> None:
         one, other = Process(world, Said().say(b"some")), Process(world, seed=2)
         url = await one.url()
         live = await other.begin(f"GET {url}&offset=-1&live=sse")
-        await asyncio.sleep(30)  # It lives, and so nothing ends it.
+        await asyncio.sleep(30)  # The recorder is alive, so the response stays open.
         assert not live.done
         await one.die()
         async with asyncio.timeout(WITHIN_S):
@@ -69,7 +69,7 @@ def test_who_comes_later_is_told_at_once() -> None:
 
 
 def test_a_body_is_closed_also_when_its_process_died_in_between() -> None:
-    """How it ended was said already, and nobody would ever close it."""
+    """Regression: the outcome was already recorded, so no process ever closed the body."""
 
     async def main() -> None:
         world = await started()
@@ -108,7 +108,7 @@ def test_it_is_stored_once_whatever_the_cluster_answers() -> None:
         answer = Said()
         one = Process(world, answer)
         url = await one.url()
-        append, refusals = world.streams.append, [Unavailable("no leader"), OutcomeUnknown("it may be"), None] * 9
+        append, refusals = world.streams.append, [Unavailable("no leader"), OutcomeUnknown("timed out"), None] * 9
 
         def failing(command: Append) -> object:
             error = refusals.pop() if refusals else None
@@ -142,7 +142,7 @@ def test_who_is_held_dead_and_is_not_stops() -> None:
             raise Unavailable("no leader")
 
         world.streams.read = cut_off  # type: ignore[method-assign, assignment]
-        await asyncio.sleep(WITHIN_S)  # Nothing renews its lease.
+        await asyncio.sleep(WITHIN_S)  # The lease is not renewed and expires.
         world.streams.read = read  # type: ignore[method-assign]
         assert outcome(await other.ask(f"GET {url}")) == (b"some", b"error", b"true")
         answer.say(b"more")
@@ -195,7 +195,7 @@ def test_what_is_under_way_at_the_end_of_a_process_comes_to_its_end_or_says_so()
 
 
 def test_a_look_at_an_old_answer_does_not_end_a_new_one() -> None:
-    """Whoever stored it was idle, and so was not there; a second later he was again, and held dead for another one."""
+    """Regression: an idle recorder was cached as dead, so the response that it started a second later was closed."""
 
     async def main() -> None:
         world = await started()

@@ -1,4 +1,4 @@
-"""Requests that go on to another server as they are, and answers that come back so."""
+"""The pass-through routes (``/x/NAME/...``)."""
 
 import asyncio
 
@@ -91,7 +91,7 @@ def test_a_location_of_its_own_stays() -> None:
 
 
 @pytest.mark.parametrize(
-    ("request_", "answer"),
+    ("request_", "expected"),
     [
         ("GET /x/other/a", "404 NOT_FOUND"),
         ("GET /x/", "404 NOT_FOUND"),
@@ -106,10 +106,10 @@ def test_a_location_of_its_own_stays() -> None:
         ("GET /x/model/a;..%25", "502"),
     ],
 )
-def test_a_route_leads_nowhere_else(request_: str, answer: str) -> None:
+def test_a_route_leads_nowhere_else(request_: str, expected: str) -> None:
     async def main() -> None:
-        one = Process(await started(), UpstreamError("asked"))
-        assert asgi.shown(await one.ask(request_)).startswith(answer)
+        one = Process(await started(), UpstreamError("reached the upstream"))
+        assert asgi.shown(await one.ask(request_)).startswith(expected)
         await settle()
         assert all(url.startswith("http://model/api/") for _, url, _, _ in one.servers.asked)
 

@@ -1,4 +1,4 @@
-"""Having another server asked, reading its answer, ending it and forgetting it, over HTTP."""
+"""The ``/v1/proxy`` API: creating, reading, aborting and deleting responses."""
 
 import asyncio
 import base64
@@ -84,11 +84,11 @@ REFUSED = [
 ]
 
 
-@pytest.mark.parametrize(("request_", "answer"), REFUSED)
-def test_who_may_not_is_told_why(request_: str, answer: str) -> None:
+@pytest.mark.parametrize(("request_", "expected"), REFUSED)
+def test_who_may_not_is_told_why(request_: str, expected: str) -> None:
     async def main() -> None:
         one = Process(await started())
-        assert asgi.shown(await one.ask(request_)).startswith(answer)
+        assert asgi.shown(await one.ask(request_)).startswith(expected)
         assert one.servers.asked == []
 
     simulate(main)
@@ -127,19 +127,21 @@ ANSWERS: list[tuple[Any, int, dict[bytes, bytes], bytes]] = [
 ]
 
 
-@pytest.mark.parametrize(("answer", "code", "headers", "body"), ANSWERS, ids=["429", "500", "302", "late", "refused"])
+@pytest.mark.parametrize(
+    ("upstream", "code", "headers", "body"), ANSWERS, ids=["429", "500", "302", "timeout", "refused"]
+)
 def test_what_is_no_success_is_told_and_not_stored(
-    answer: Any, code: int, headers: dict[bytes, bytes], body: bytes
+    upstream: Any, code: int, headers: dict[bytes, bytes], body: bytes
 ) -> None:
     async def main() -> None:
         world = await started()
-        one = Process(world, answer)
+        one = Process(world, upstream)
         made = await one.ask(ASK)
         assert (made.status, made.body[: len(body)]) == (code, body)
         assert dict(made.answered).items() >= headers.items()
         assert len(made.body) <= 65536
         assert await world.streams.list_streams("__ds/proxy/", "", 10) == []
-        assert getattr(answer, "closed", True)
+        assert getattr(upstream, "closed", True)
 
     simulate(main)
 

@@ -4,7 +4,7 @@ from durable_streams_cluster.features.proxy.signed_urls import Verdict, is_secre
 
 SECRET, RESPONSE, EXPIRES = "test-secret-key-for-development", "00000000-0000-4000-8000-000000000001", "1893456000"
 SIGNATURE = "of9Q2iGkoH5ws4xknVzesAIR-3Py78BFZ-qaEqDgd14"
-"""As the reference signs."""
+"""The signature that the reference implementation produces."""
 
 
 def test_it_signs_as_the_reference_does() -> None:

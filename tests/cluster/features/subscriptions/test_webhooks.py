@@ -112,7 +112,7 @@ async def test_what_is_no_name_is_told_at_once() -> None:
     for name in ("a..b", "a" * 64 + ".example"):
         assert asks.may_ask(f"http://{name}/")
         async with asyncio.timeout(5):
-            with pytest.raises(Unanswered, match="it is no name"):
+            with pytest.raises(Unanswered, match="invalid host name"):
                 await asks.ask(f"http://{name}/", {}, b"{}")
     await asks.aclose()
 
