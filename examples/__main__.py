@@ -1,4 +1,4 @@
-"""``python examples NAME``: build the pages of an example, start a node unless there is a cluster, and serve it."""
+"""``python examples NAME``: build and serve a web example. Starts a node unless a cluster is configured."""
 
 import contextlib
 import os
@@ -15,18 +15,18 @@ HERE = Path(__file__).parent
 
 
 def build(example: Path) -> None:
-    """Have npm fetch what the pages need, and bundle them; once."""
+    """Install the npm dependencies and bundle the pages, unless they are already built."""
     if (example / "built").exists():
         return
     npm = shutil.which("npm")
     if npm is None:
-        sys.exit("needs Node 20 or newer, with npm, to build the pages: https://nodejs.org")
+        sys.exit("building the pages requires Node.js 20 or newer with npm: https://nodejs.org")
     for words in (["install", "--no-package-lock", "--no-audit", "--no-fund"], ["run", "build"]):
         subprocess.run([npm, *words], cwd=example, check=True)  # noqa: S603
 
 
 def main() -> None:
-    """Until Ctrl-C."""
+    """Serve the example until Ctrl-C is pressed."""
     names = sorted(each.parent.name for each in HERE.glob("*/package.json"))
     if sys.argv[1:] not in ([name] for name in names):
         sys.exit(f"usage: python examples {'|'.join(names)}")

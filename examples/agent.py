@@ -1,4 +1,4 @@
-"""An agent that sleeps until somebody asks something, and is woken over HTTP.
+"""An agent that is idle until a question arrives, and is then woken by a webhook.
 
 DURABLE_STREAMS_WEBHOOKS_ALLOW='http://127.0.0.1:*' durable-streams serve
 python examples/agent.py 127.0.0.1:4438
@@ -19,7 +19,7 @@ app = FastAPI()
 
 @app.post("/hooks")
 async def hook(request: Request) -> Response:
-    """Answer each question. Should this process die meanwhile, it is told again."""
+    """Answer each new question. If this process dies before acknowledging, the webhook is delivered again."""
     client: Client = request.app.state.client
     receiver: WebhookReceiver = request.app.state.receiver
     try:
@@ -32,7 +32,7 @@ async def hook(request: Request) -> Response:
         while offset < chat.tail:
             page = await client.stream(chat.path).read(offset)
             for question in page.json():
-                await client.stream(chat.path.replace("/questions", "/answers")).append(question["ask"].upper())
+                await client.stream(chat.path.replace("/questions", "/answers")).append(question["text"].upper())
             offset = done[chat.path] = page.next_offset
     await claim.ack(done, done=True)
     return Response(status_code=204)
@@ -55,10 +55,10 @@ async def main(target: str) -> None:
             await stream.create()
         async with answers.follow() as follower:
             for ask in ("what is up?", "really?"):
-                await questions.append({"ask": ask})
+                await questions.append({"text": ask})
                 print(ask, "->", (await anext(follower)).json()[0])
         server.should_exit = True
-        await serving  # What it has begun, it says to be done.
+        await serving  # Let the handler in flight send its acknowledgement.
         await agent.delete()
         for stream in streams:
             await stream.delete()

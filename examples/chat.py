@@ -1,4 +1,4 @@
-"""A chat: messages in a JSON stream, and a reader that sees them as they come.
+"""A chat: messages in a JSON stream, and a consumer that prints them as they arrive.
 
 python examples/chat.py 127.0.0.1:4438
 """
@@ -14,17 +14,17 @@ async def main(target: str) -> None:
         chat = client.stream("examples/chat")
         await chat.create(content_type="application/json", ttl_s=3600)
 
-        begin = (await chat.head()).offset  # Only what is said from now on is heard.
+        begin = (await chat.head()).offset  # Read only the messages that are appended from now on.
 
         async def listen() -> None:
             async for message in chat.follow(begin).iter_json():
-                print(f"{message['who']}: {message['say']}")
-                if message["say"] == "bye":
+                print(f"{message['user']}: {message['text']}")
+                if message["text"] == "bye":
                     return
 
         listening = asyncio.create_task(listen())
-        for who, say in [("ada", "hello"), ("bob", "hi!"), ("ada", "bye")]:
-            await chat.append({"who": who, "say": say})
+        for user, text in [("ada", "hello"), ("bob", "hi!"), ("ada", "bye")]:
+            await chat.append({"user": user, "text": text})
         await listening
         await chat.delete()
 

@@ -1,4 +1,4 @@
-"""Streams in an application of your own, without a server beside it.
+"""A node embedded in a FastAPI application, without a separate server process.
 
 uvicorn --app-dir examples --timeout-graceful-shutdown 5 embedded:app
 

@@ -1,4 +1,4 @@
-"""A hundred thousand records, each stored once and in order, whatever node dies meanwhile.
+"""Append 100,000 records exactly once and in order, even if a node fails.
 
 python examples/exactly_once.py 127.0.0.1:4438,127.0.0.1:4448,127.0.0.1:4458
 """
@@ -17,8 +17,8 @@ async def main(target: str) -> None:
         await log.create()
         async with log.producer() as producer:
             for number in range(RECORDS):
-                await producer.append(f"{number}\n")  # Waits while there is no room, and not for the disk.
-        # Behind the block everything is stored. Of one record: `ack = await producer.append(...)`, then `await ack`.
+                await producer.append(f"{number}\n")  # Waits for buffer space, but not for the commit.
+        # All records are committed when the block ends. To wait for one: `ack = await producer.append(...); await ack`.
         await log.close()
         text = "".join([part async for part in log.follow().iter_text()])
         assert text == "".join(f"{number}\n" for number in range(RECORDS))

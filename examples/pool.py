@@ -1,4 +1,4 @@
-"""Three workers share what there is to do in six queues. They are killed all the time, and all of it is done.
+"""Three workers process the jobs of six queues. Workers are killed at random, but every job is completed.
 
 python examples/pool.py 127.0.0.1:4438
 """
@@ -14,11 +14,11 @@ WAKES = "examples/pool/wakes"
 
 
 async def work(target: str) -> None:
-    """One worker: `python examples/pool.py TARGET work`."""
+    """Run one worker: `python examples/pool.py TARGET work`."""
     async with Client(target) as client, client.worker(WAKES) as worker:
         async for each in worker:
             for job in each.json():
-                await asyncio.sleep(0.01)  # The work.
+                await asyncio.sleep(0.01)  # Simulate work.
                 await client.stream("examples/pool/results").append(job)
 
 
@@ -28,7 +28,7 @@ async def main(target: str) -> None:
         results = client.stream("examples/pool/results", content_type="application/json")
         await results.create()
         for number, queue in enumerate(queues):
-            # A worker that is not heard of for a second has lost what it had.
+            # A worker that sends no heartbeat for one second loses its lease.
             await client.subscription(f"examples-pool-{number}").create(queue, wake_stream=WAKES, lease_s=1)
             await client.stream(queue, content_type="application/json").create()
             for job in range(JOBS):
@@ -47,7 +47,7 @@ async def main(target: str) -> None:
         killing = asyncio.create_task(kill())
         done = set[str]()
         async for job in results.follow().iter_json():
-            done.add(job)  # Perhaps not for the first time: whoever dies has not said what he did last.
+            done.add(job)  # Delivery is at least once: the unacknowledged jobs of a killed worker run again.
             if len(done) == QUEUES * JOBS:
                 break
         killing.cancel()

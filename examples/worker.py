@@ -1,4 +1,4 @@
-"""A worker without an event loop, which goes on where it was when it is started again.
+"""A blocking consumer that resumes from its committed offset after a restart.
 
 python examples/worker.py 127.0.0.1:4438
 """
@@ -12,7 +12,7 @@ from durable_streams_client.sync import Client, Stream
 
 
 def work(jobs: Stream, place: Path, most: int) -> list[int]:
-    """Do up to so many jobs, and keep which was the last."""
+    """Process up to ``most`` jobs, committing the offset after each one."""
     done: list[int] = []
     with jobs.follow(store=FileOffsetStore(place), name="worker-1", max_bytes=1) as pages:
         for page in pages:

@@ -1,6 +1,6 @@
-"""A workflow of five steps, each of which may take an hour. Its worker dies in each of them, and the next one goes on.
+"""A five-step workflow with long-running steps. A worker is killed after each step, and the next worker continues.
 
-What was done is a stream, and each step is one append to it, which wakes whoever does the next.
+The workflow's state is a stream. Each completed step is one append, which wakes a worker for the next step.
 
 python examples/workflow.py 127.0.0.1:4438
 """
@@ -18,7 +18,7 @@ STEPS = ("plan", "research", "draft", "review", "publish")
 
 
 async def work(target: str, dies_at: str) -> None:
-    """One worker: `python examples/workflow.py TARGET STEP`. It dies once it has done STEP, before it says so."""
+    """Run one worker: `python examples/workflow.py TARGET STEP`. It dies after STEP, before acknowledging it."""
     async with Client(target) as client, client.subscription(NAME).worker(idle_s=10) as worker:
         async for each in worker:
             state = client.stream(each.path)
@@ -27,14 +27,14 @@ async def work(target: str, dies_at: str) -> None:
 
 
 async def step(state: Stream) -> str:
-    """Do the next one, unless all are done; which."""
+    """Run the next step and return its name. Return "" if none is left or another worker completed it first."""
     page = await state.read()
     done = [event["done"] for event in page.json() if "done" in event]
     if len(done) == len(STEPS):
         return ""
-    result = {"done": STEPS[len(done)], "by": os.getpid()}  # Here a model is asked, a mail is sent, ...
+    result = {"done": STEPS[len(done)], "by": os.getpid()}  # Do the real work here, such as calling a model.
     try:
-        # Stored only if nobody else has done it meanwhile.
+        # Compare-and-append: this fails if another worker has completed the step in the meantime.
         await state.append(result, if_match=page.next_offset, close=len(done) + 1 == len(STEPS))
     except OffsetMismatchError:
         return ""

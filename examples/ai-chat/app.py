@@ -1,7 +1,7 @@
-"""Chats with a model that survive a refresh: the backend of three pages.
+"""The backend for three chat pages whose model responses survive a page reload.
 
-``make chat`` starts it, with a node beside it. With OPENAI_API_KEY it asks OpenAI (OPENAI_MODEL names a model);
-without, a script answers.
+``make chat`` starts it together with a node. If OPENAI_API_KEY is set, it calls OpenAI, and OPENAI_MODEL selects the
+model. Otherwise it returns a scripted response.
 """
 
 import asyncio
@@ -25,19 +25,19 @@ HERE = Path(__file__).parent
 TARGETS = os.environ.get("DURABLE_STREAMS_TARGET", "127.0.0.1:4438")
 URLS = os.environ.get("DURABLE_STREAMS_URL", "http://127.0.0.1:4437").split(",")
 TOKEN = os.environ.get("DURABLE_STREAMS_TOKEN")
-"""Who this is, if the cluster asks."""
+"""The bearer token, if the cluster has authentication enabled."""
 TLS = Tls(os.environ["DURABLE_STREAMS_CA"]) if "DURABLE_STREAMS_CA" in os.environ else None
 PAUSE_S = float(os.environ.get("CHAT_PAUSE", "0.08"))
-"""Between two words of the script."""
+"""The delay between two words of the scripted response."""
 SCRIPT = """
-Every word of this answer is stored before you see it, on most of the nodes of a cluster. Reload the page in the midst
-of it: it goes on where it was. Open it in another tab, or on your phone: the same words come, and the model was asked
-once. Kill the server that leads: the others go on, and so does this sentence, until it has come to its end.
+Every word of this answer is stored on a majority of the nodes of the cluster before you see it. Reload the page while
+it is streaming, and it resumes where it stopped. Open it in another tab or on your phone: you get the same words from a
+single model call. Kill the leader: another node takes over, and this sentence continues all the way to its end.
 """
 
 
 async def script() -> AsyncIterator[Any]:
-    """As the client of a model would yield it, word by word."""
+    """Yield the script word by word, in the format of OpenAI's client."""
     for word in SCRIPT.split():
         delta = SimpleNamespace(content=f"{word} ", tool_calls=None)
         yield SimpleNamespace(choices=[SimpleNamespace(delta=delta, finish_reason=None)])
@@ -45,11 +45,11 @@ async def script() -> AsyncIterator[Any]:
 
 
 async def ask(messages: Sequence[Mapping[str, Any]]) -> AsyncIterator[Any]:
-    """What the model says to these messages of a page."""
-    app.state.asked += 1
+    """Start a streaming model response to a chat's messages."""
+    app.state.model_calls += 1
     if not os.environ.get("OPENAI_API_KEY"):
         return script()
-    from openai import AsyncOpenAI  # only who has a key needs it
+    from openai import AsyncOpenAI  # Optional: needed only with an API key.
 
     said = [{"role": each["role"], "content": text(each)} for each in messages if text(each)]
     model = os.environ.get("OPENAI_MODEL", "gpt-4.1-mini")
@@ -59,14 +59,14 @@ async def ask(messages: Sequence[Mapping[str, Any]]) -> AsyncIterator[Any]:
 
 
 def text(message: Mapping[str, Any]) -> str:
-    """Of a message of either kind of page."""
+    """Return the text of a Vercel AI SDK or TanStack AI message."""
     parts = (part.get("text") or part.get("content") for part in message["parts"] if part["type"] == "text")
     return "".join(filter(None, parts))
 
 
 @contextlib.asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    app.state.asked = 0
+    app.state.model_calls = 0
     async with (
         Client(TARGETS, token=TOKEN, tls=TLS) as client,
         UIMessageStreams(client, "/streams") as chats,
@@ -85,7 +85,7 @@ app = FastAPI(lifespan=lifespan)
 
 @app.post("/vercel/chat")
 async def vercel(body: dict[str, Any]) -> Response:
-    """The page sends all messages of the chat; the answer is one stream."""
+    """Receive all messages of a chat, and write the response to a new stream."""
     chat, messages = body["id"], body["messages"]
     await history(chat).create()
     await history(chat).append(messages[-1])
@@ -97,7 +97,7 @@ async def vercel(body: dict[str, Any]) -> Response:
             async for chunk in ui_message_chunks(await ask(messages), name):
                 yield chunk
                 words.append(chunk.get("delta", ""))
-        finally:  # Also of one that was stopped.
+        finally:  # Also save a response that was stopped.
             parts = [{"type": "text", "text": "".join(words)}]
             await history(chat).append({"id": name, "role": "assistant", "parts": parts})
 
@@ -107,21 +107,21 @@ async def vercel(body: dict[str, Any]) -> Response:
 
 @app.get("/vercel/chat/{chat}/stream")
 async def resume(chat: str) -> Response:
-    """A page that was opened: where the answer is that is being written."""
+    """Tell a reloaded page where to read the response in flight."""
     response: Response = await app.state.chats.resume_response(chat)
     return response
 
 
 @app.post("/vercel/chat/{chat}/stop")
 async def stop(chat: str) -> Response:
-    """For all tabs."""
+    """Stop the response in all tabs."""
     response: Response = await app.state.chats.stop_response(chat)
     return response
 
 
 @app.get("/vercel/chat/{chat}")
 async def messages_of(chat: str) -> list[Any]:
-    """What was said before."""
+    """Return the chat's earlier messages."""
     try:
         return [message async for message in _all(chat)]
     except StreamNotFoundError:
@@ -129,7 +129,7 @@ async def messages_of(chat: str) -> list[Any]:
 
 
 def history(chat: str) -> Any:
-    """The messages of a chat, one after the other."""
+    """Return the stream that stores a chat's messages."""
     return app.state.client.stream(f"histories/{chat}", content_type="application/json")
 
 
@@ -147,7 +147,7 @@ async def _all(chat: str) -> AsyncIterator[Any]:
 
 @app.post("/tanstack/chat")
 async def tanstack(id: str, body: dict[str, Any]) -> Response:  # noqa: A002
-    """The whole chat is one stream, which all tabs read."""
+    """Append the user's message and the response to the chat's stream, which all tabs read."""
     answer = ag_ui_events(await ask(body["messages"]), id)
     response: Response = await app.state.sessions.durable_chat_session_response(id, body["messages"][-1:], answer)
     return response
@@ -155,13 +155,13 @@ async def tanstack(id: str, body: dict[str, Any]) -> Response:  # noqa: A002
 
 @app.put("/tanstack/chat")
 async def begin(id: str) -> None:  # noqa: A002
-    """Before a page reads."""
+    """Create the chat's stream before the page subscribes to it."""
     await app.state.sessions.open(id)
 
 
 @app.post("/tanstack/chat/stop")
 async def end(id: str) -> Response:  # noqa: A002
-    """For all tabs."""
+    """Stop the response in all tabs."""
     response: Response = await app.state.sessions.stop_response(id)
     return response
 
@@ -170,7 +170,7 @@ async def end(id: str) -> Response:  # noqa: A002
 
 
 def allow(_: Request, path: str) -> bool:
-    """Here whoever knows the id of a chat may read it; ask your session instead."""
+    """Allow anyone who knows a chat's ID to read it. A real application should check the user's session."""
     return path.startswith(("chats/", "sessions/"))
 
 
@@ -178,17 +178,17 @@ streams = ReadProxy(URLS, allow, headers={"authorization": f"Bearer {TOKEN}"} if
 app.mount("/streams", streams)
 
 
-@app.get("/asked")
+@app.get("/model-calls")
 async def asked() -> int:
-    """How often the model was asked."""
-    count: int = app.state.asked
+    """Return the number of model calls so far."""
+    count: int = app.state.model_calls
     return count
 
 
 @app.get("/")
 @app.get("/{page}.html")
 async def page() -> FileResponse:
-    """All pages are one; its script is named by the path."""
+    """Serve the shared HTML page, which selects its script by the URL path."""
     return FileResponse(HERE / "pages" / "index.html")
 
 

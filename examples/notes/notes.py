@@ -1,6 +1,6 @@
-"""Notes that people in browsers and an agent in Python write together.
+"""Shared notes that browser users and a Python agent edit together.
 
-``make notes`` starts it, with a node beside it.
+``make notes`` starts this application together with a node.
 """
 
 import asyncio
@@ -23,13 +23,13 @@ HERE = Path(__file__).parent
 URL = os.environ.get("DURABLE_STREAMS_URL", "http://127.0.0.1:4437")
 PLACE = {"baseUrl": f"{URL}/v1/yjs/examples", "docId": "notes"}
 PAUSE_S = float(os.environ.get("AGENT_PAUSE", "0.2"))
-"""Between two words of an answer."""
+"""The delay between two words of an answer."""
 
 log = logging.getLogger(__name__)
 
 NAME = "Ada"
 ASKED = re.compile(rf"^@{NAME}\b.*\?$(?=\n(?!{NAME}:|[{NAME}]+$))", re.MULTILINE)
-"""A question to the agent that has no answer below it, nor the rest of one that somebody is deleting."""
+"""A question to the agent that is not followed by an answer, or by the remains of one that a user is deleting."""
 FIRST = f"""\
 Summer party
 - [x] Ask who comes
@@ -42,7 +42,7 @@ Summer party
 
 
 async def answer(question: str, notes: str) -> AsyncIterator[str]:
-    """Word by word. Here is the place to ask a model; this one knows a single answer, whatever the question."""
+    """Yield an answer word by word. Call a model here; this placeholder always lists the open tasks."""
     left = re.findall(r"^- \[ \] (.+)", notes, re.MULTILINE)
     for word in (f"{len(left)} left: {', '.join(left)}." if left else "Nothing is left.").split():
         await asyncio.sleep(PAUSE_S)
@@ -50,23 +50,23 @@ async def answer(question: str, notes: str) -> AsyncIterator[str]:
 
 
 async def agent(notes: Text, awareness: Awareness) -> None:
-    """Answers below each question, for as long as this runs."""
+    """Write an answer below each question, until cancelled."""
     changed = asyncio.Event()
     notes.observe(lambda _: changed.set())
     while True:
         changed.clear()
         if asked := ASKED.search(str(notes)):
             begin = f"\n{NAME}:"
-            at = len(asked.string[: asked.end()].encode())  # The library counts bytes.
+            at = len(asked.string[: asked.end()].encode())  # pycrdt indexes text by UTF-8 bytes.
             notes.insert(at, begin)
-            # Before the line break that follows, wherever that goes while others write. Browsers show the cursor there.
+            # A sticky index follows the end of the line while others edit. Browsers show the agent's cursor there.
             end = notes.sticky_index(at + len(begin))
             awareness.set_local_state_field("cursor", dict.fromkeys(("anchor", "head"), end.to_json()))
             try:
                 async for word in answer(asked[0], asked.string):
                     notes.insert(end.get_index(), word)
-            except Exception:  # Models fail now and then. The next question is another one.
-                log.exception("no whole answer to %r", asked[0])
+            except Exception:  # A failed model call must not stop the agent.
+                log.exception("failed to answer question", extra={"fields": {"question": asked[0]}})
         await changed.wait()
 
 
@@ -87,15 +87,15 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
 app = FastAPI(lifespan=lifespan)
 
 
-@app.get("/api/place")
+@app.get("/api/config")
 async def place() -> dict[str, str]:
-    """Where the notes are. Here is the place to ask who this visitor is, and to refuse."""
+    """Return the document's location. Authenticate and authorize the visitor here."""
     return PLACE
 
 
 @app.get("/")
 async def page() -> FileResponse:
-    """The notes."""
+    """Serve the editor."""
     return FileResponse(HERE / "pages" / "index.html")
 
 

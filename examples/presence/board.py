@@ -1,6 +1,6 @@
-"""Who works on what, live: people in browsers and agents in Python write the same rows, and see each other.
+"""A live task board: browser users and Python agents write rows to one stream and see each other.
 
-``make presence`` starts it, with a node beside it.
+``make presence`` starts this application together with a node.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ HERE = Path(__file__).parent
 TARGETS = os.environ.get("DURABLE_STREAMS_TARGET", "127.0.0.1:4438")
 URLS = os.environ.get("DURABLE_STREAMS_URL", "http://127.0.0.1:4437").split(",")
 PAUSE_S = float(os.environ.get("AGENT_PAUSE", "4"))
-"""How long an agent stays with a task."""
+"""How long an agent stays on one task."""
 
 TASKS = [
     {"id": "1", "title": "Write the release notes"},
@@ -32,12 +32,12 @@ TASKS = [
     {"id": "3", "title": "Find out why the build is slow"},
     {"id": "4", "title": "Plan the next week"},
 ]
-"""In your application, rows of your database."""
+"""Sample data. A real application would load it from its database."""
 
 
 @dataclass(frozen=True)
 class Member:
-    """Somebody who is there."""
+    """A user or agent who is online."""
 
     id: str
     name: str
@@ -46,22 +46,22 @@ class Member:
 
 
 class Team(StateSchema):
-    """What the stream has."""
+    """The schema of the stream."""
 
     members = Collection("member", Member, key="id")
 
 
-async def agents(db: StreamDB, *names: str) -> None:
-    """Each goes to a task that nobody has, again and again.
+async def run_agents(db: StreamDB, *names: str) -> None:
+    """Repeatedly move each agent to an unassigned task.
 
-    In turn, so that each sees where the last one went. With a clock each, two whose writes waited for the same election
-    would look at the same moment from then on, and go everywhere together.
+    The agents move one at a time, so that each sees the previous move. With independent timers, two agents whose writes
+    waited for the same election would become synchronized, and would always choose the same task.
     """
     for name in itertools.cycle(names):
-        taken = {each.task for each in db[Team.members].values()}
-        free = [each["id"] for each in TASKS if each["id"] not in taken]
+        taken = {member.task for member in db[Team.members].values()}
+        free = [task["id"] for task in TASKS if task["id"] not in taken]
         if free:
-            with contextlib.suppress(DurableStreamError, NotSeenError):  # It goes somewhere else soon.
+            with contextlib.suppress(DurableStreamError, NotSeenError):  # The agent moves again soon.
                 await db.write(Team.members.upsert(Member(name, name, free[0], is_agent=True)))
         await asyncio.sleep(PAUSE_S / len(names))
 
@@ -73,7 +73,7 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
         await stream.create()
         async with StreamDB(stream, Team) as db:
             app.state.db = db
-            moving = asyncio.create_task(agents(db, "Ada", "Grace"))
+            moving = asyncio.create_task(run_agents(db, "Ada", "Grace"))
             yield
             moving.cancel()
     await streams.aclose()
@@ -84,15 +84,16 @@ app = FastAPI(lifespan=lifespan)
 
 @app.get("/api/tasks")
 async def tasks() -> list[dict[str, str]]:
-    """The other half of what the page shows."""
+    """Return the tasks, which the page joins with the members."""
     return TASKS
 
 
 @app.post("/api/members")
 async def write(request: Request) -> None:
-    """What a page wants to change; it has shown it already, and waits until it comes back by the stream."""
+    """Append a page's events. The page has applied them optimistically, and waits to read them back."""
     events = await request.body()
-    # Here is the place to ask whether this visitor may. What is no event would end the library of every other page.
+    # Authorize the visitor here. Validate the events, because a malformed one would stop the JavaScript library in
+    # every other browser.
     try:
         wrong = [each.why for each in read(events) if isinstance(each, Malformed)]
     except ValueError as error:
@@ -100,13 +101,13 @@ async def write(request: Request) -> None:
     if wrong:
         raise HTTPException(400, wrong[0])
     while True:
-        with contextlib.suppress(OutcomeUnknownError):  # A node died. To say twice where somebody is changes nothing.
+        with contextlib.suppress(OutcomeUnknownError):  # A node failed. Retrying is safe: the events are idempotent.
             await app.state.db.stream.append(events)
             return
 
 
 def allow(_: Request, path: str) -> bool:
-    """Here anybody may look."""
+    """Allow anyone to read the team's stream."""
     return path == "team"
 
 
@@ -116,7 +117,7 @@ app.mount("/streams", streams)
 
 @app.get("/")
 async def page() -> FileResponse:
-    """The board."""
+    """Serve the board."""
     return FileResponse(HERE / "pages" / "index.html")
 
 

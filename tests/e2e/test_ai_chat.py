@@ -50,7 +50,7 @@ def application(
 
 
 async def asked(client: aiohttp.ClientSession, url: str) -> int:
-    async with client.get(f"{url}/asked") as answer:
+    async with client.get(f"{url}/model-calls") as answer:
         return int(await answer.text())
 
 

@@ -73,7 +73,7 @@ def test_agents_whose_writes_waited_for_one_election_do_not_go_together() -> Non
             rows[event["key"]] = member(**event["value"])
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner, pytest.raises(TimeoutError):
-        runner.run(asyncio.wait_for(board["agents"](Electing(), "Ada", "Grace"), 10 * elected_s))
+        runner.run(asyncio.wait_for(board["run_agents"](Electing(), "Ada", "Grace"), 10 * elected_s))
     assert sorted(each.task for each in rows.values()) == ["1", "2", "3", "4"]
 
 

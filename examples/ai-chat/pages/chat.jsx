@@ -1,4 +1,4 @@
-// What the three pages share: the chat's id in the address, and how a chat looks.
+// Code shared by the three pages: the chat ID in the URL, and the chat component.
 import { useState } from "react"
 import { createRoot } from "react-dom/client"
 
@@ -31,4 +31,4 @@ export function Chat({ messages, busy, send, stop }) {
   )
 }
 
-export const show = (page) => createRoot(document.getElementById("root")).render(page)
+export const mount = (page) => createRoot(document.getElementById("root")).render(page)

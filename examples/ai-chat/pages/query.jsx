@@ -1,12 +1,12 @@
-// A query of TanStack Query whose data is a durable stream: the address names the answer, so whoever opens it reads it.
+// A TanStack Query that reads a durable stream. The page URL contains the stream URL, so it can be reloaded or shared.
 import { useState } from "react"
 import { stream } from "@durable-streams/client"
 import { experimental_streamedQuery as streamedQuery, QueryClient, QueryClientProvider, useQuery } from "@tanstack/react-query"
-import { Chat, id, show } from "./chat.jsx"
+import { Chat, id, mount } from "./chat.jsx"
 
-async function* words(url, signal) {
-  const answer = await stream({ url: new URL(url, location.href).href, json: true, live: "sse", signal, warnOnHttp: false })
-  for await (const chunk of answer.jsonStream()) if (chunk.type === "text-delta") yield chunk.delta
+async function* textDeltas(url, signal) {
+  const response = await stream({ url: new URL(url, location.href).href, json: true, live: "sse", signal, warnOnHttp: false })
+  for await (const chunk of response.jsonStream()) if (chunk.type === "text-delta") yield chunk.delta
 }
 
 function Page() {
@@ -14,8 +14,8 @@ function Page() {
   const answer = useQuery({
     queryKey: ["answer", url],
     queryFn: streamedQuery({
-      streamFn: ({ signal }) => words(url, signal),
-      reducer: (text, word) => text + word,
+      streamFn: ({ signal }) => textDeltas(url, signal),
+      reducer: (text, delta) => text + delta,
       initialValue: "",
     }),
     enabled: url !== "",
@@ -23,8 +23,8 @@ function Page() {
   })
   const send = async (text) => {
     const body = JSON.stringify({ id, messages: [{ id: crypto.randomUUID(), role: "user", parts: [{ type: "text", text }] }] })
-    const asked = await fetch("/vercel/chat", { method: "POST", headers: { "content-type": "application/json" }, body })
-    const { streamUrl } = await asked.json()
+    const response = await fetch("/vercel/chat", { method: "POST", headers: { "content-type": "application/json" }, body })
+    const { streamUrl } = await response.json()
     location.hash = encodeURI(streamUrl)
     setUrl(streamUrl)
   }
@@ -33,7 +33,7 @@ function Page() {
   return <Chat messages={messages} busy={answer.isFetching} send={send} stop={stop} />
 }
 
-show(
+mount(
   <QueryClientProvider client={new QueryClient()}>
     <Page />
   </QueryClientProvider>,

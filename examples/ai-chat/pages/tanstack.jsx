@@ -1,14 +1,14 @@
-// useChat of TanStack AI: the whole chat is one durable stream, which all tabs read.
+// TanStack AI's useChat. The whole chat is one durable stream, which all tabs read.
 import { useChat } from "@tanstack/ai-react"
 import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
-import { Chat, id, show } from "./chat.jsx"
+import { Chat, id, mount } from "./chat.jsx"
 
 const connection = durableStreamConnection({
   sendUrl: `${location.origin}/tanstack/chat?id=${id}`,
   readUrl: `${location.origin}/streams/sessions/${id}`,
-  emitSnapshotOnSubscribe: false, // All events, so that the page knows whether an answer is being written.
+  emitSnapshotOnSubscribe: false, // Replay all events, so that the page knows whether a response is in flight.
 })
-await fetch(`/tanstack/chat?id=${id}`, { method: "PUT" }) // A stream that is not there would end the subscription.
+await fetch(`/tanstack/chat?id=${id}`, { method: "PUT" }) // Create the stream: a missing one would end the subscription.
 
 function Page() {
   const { messages, sendMessage, isLoading, sessionGenerating } = useChat({ id, connection, live: true })
@@ -16,4 +16,4 @@ function Page() {
   return <Chat messages={messages} busy={isLoading || sessionGenerating} send={sendMessage} stop={stop} />
 }
 
-show(<Page />)
+mount(<Page />)

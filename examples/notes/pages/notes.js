@@ -1,4 +1,4 @@
-// An editor whose text is a document of Yjs, with everybody's cursors in it.
+// A CodeMirror editor for a Yjs document, with the cursors of all participants.
 
 import { defaultKeymap } from "@codemirror/commands"
 import { EditorView, keymap } from "@codemirror/view"
@@ -14,7 +14,7 @@ input.value = sessionStorage.name ??= `Guest ${Math.ceil(Math.random() * 99)}`
 input.oninput = () => awareness.setLocalStateField("user", user((sessionStorage.name = input.value)))
 awareness.setLocalState({ user: user(input.value) })
 
-// The name at a cursor is drawn anew when its colour changes, so each name has a colour of its own.
+// A cursor label is redrawn only when its color changes, so derive the color from the name.
 function user(name) {
   const hue = [...name].reduce((sum, letter) => (137 * (sum + letter.codePointAt())) % 360, 0)
   return { name, color: `hsl(${hue} 60% 40%)`, colorLight: `hsl(${hue} 60% 40% / 0.2)` }
@@ -27,23 +27,24 @@ awareness.on("change", ({ added }, origin) => {
     return Object.assign(document.createElement("b"), { textContent: user.name, style })
   })
   document.querySelector("#others").replaceChildren(...names)
-  // Who comes hears only what is said from then on: so say again who this is.
+  // A new participant receives only later updates, so resend the local state.
   if (added.length && origin === "server") awareness.setLocalState(awareness.getLocalState())
 })
 
-const place = await (await fetch("/api/place")).json()
-const provider = new YjsProvider({ doc, awareness, ...place, connect: false })
-let before
+const config = await (await fetch("/api/config")).json()
+const provider = new YjsProvider({ doc, awareness, ...config, connect: false })
+let savedState
 provider.on("status", (status) => {
   document.body.className = status
-  // After an interruption the provider may stay away, forgets who this is, and never sends what was written meanwhile.
+  // After a disconnect, the provider may not reconnect, loses the local awareness state, and never sends offline edits.
+  // Work around all three.
   if (status === "disconnected") {
-    before = awareness.getLocalState()
+    savedState = awareness.getLocalState()
     setTimeout(() => provider.connect(), 1000)
-  } else if (before && status === "connecting") {
-    awareness.setLocalState({ ...before, user: user(input.value) })
-  } else if (before) {
-    doc.emit("update", [Y.encodeStateAsUpdate(doc), "again", doc])
+  } else if (savedState && status === "connecting") {
+    awareness.setLocalState({ ...savedState, user: user(input.value) })
+  } else if (savedState) {
+    doc.emit("update", [Y.encodeStateAsUpdate(doc), "resend", doc])
   }
 })
 addEventListener("pagehide", () => provider.disconnect())

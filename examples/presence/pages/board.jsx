@@ -1,4 +1,4 @@
-// Rows of a stream and rows of an endpoint, joined by one live query.
+// A live query that joins the rows of a stream with the rows of an HTTP endpoint.
 
 import { QueryClient } from "@tanstack/query-core"
 import { queryCollectionOptions } from "@tanstack/query-db-collection"
@@ -7,8 +7,8 @@ import { createCollection, createStateSchema, createStreamDB, eq } from "@durabl
 import { useState } from "react"
 import { createRoot } from "react-dom/client"
 
-const asItIs = { "~standard": { version: 1, vendor: "board", validate: (value) => ({ value }) } }
-const team = createStateSchema({ members: { schema: asItIs, type: "member", primaryKey: "id" } })
+const passthroughSchema = { "~standard": { version: 1, vendor: "board", validate: (value) => ({ value }) } }
+const team = createStateSchema({ members: { schema: passthroughSchema, type: "member", primaryKey: "id" } })
 
 const tasks = createCollection(
   queryCollectionOptions({
@@ -22,30 +22,30 @@ const tasks = createCollection(
 const db = createStreamDB({
   streamOptions: { url: `${location.origin}/streams/team`, contentType: "application/json" },
   state: team,
-  actions: ({ db: own }) => ({
-    // The page shows it at once, and takes it back if the server says no.
-    take: {
+  actions: ({ db: streamDb }) => ({
+    // An optimistic update: the page applies it immediately, and rolls it back if the server rejects it.
+    assign: {
       onMutate: (member) => {
-        const members = own.collections.members
+        const members = streamDb.collections.members
         members.has(member.id) ? members.update(member.id, (draft) => Object.assign(draft, member)) : members.insert(member)
       },
       mutationFn: async (member) => {
         const txid = crypto.randomUUID()
         await send(team.members.upsert({ value: member, headers: { txid } }))
-        await own.utils.awaitTxId(txid)
+        await streamDb.utils.awaitTxId(txid)
       },
     },
   }),
 })
 
 async function send(...events) {
-  const answer = await fetch("/api/members", {
+  const response = await fetch("/api/members", {
     method: "POST",
     headers: { "content-type": "application/json" },
     body: JSON.stringify(events),
     keepalive: true,
   })
-  if (!answer.ok) throw new Error(await answer.text())
+  if (!response.ok) throw new Error(await response.text())
 }
 
 const me = (sessionStorage.me ??= crypto.randomUUID())
@@ -63,11 +63,11 @@ function Board() {
   return (
     <>
       <label>
-        I am <input value={name} onChange={(event) => setName((sessionStorage.name = event.target.value))} />, and I take:
+        I am <input value={name} onChange={(event) => setName((sessionStorage.name = event.target.value))} />, and I am working on:
       </label>
       <ul>
         {[...board].sort().map(([task, rows]) => (
-          <li key={task} onClick={() => db.actions.take({ id: me, name, task, is_agent: false })}>
+          <li key={task} onClick={() => db.actions.assign({ id: me, name, task, is_agent: false })}>
             <b>{rows[0].title}</b>
             {rows.filter((row) => row.id).map((row) => (
               <span key={row.id} className={row.id === me ? "me" : row.isAgent ? "agent" : ""}>{row.name}</span>
