@@ -1,4 +1,4 @@
-"""A blocking ``StreamDB`` for programs without an event loop. The client's background thread updates the rows.
+"""A blocking ``StreamDB`` for synchronous programs. The client's background thread updates the rows.
 
 ::
     from durable_streams_client.state.sync import StreamDB
