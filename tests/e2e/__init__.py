@@ -1,1 +1,1 @@
-"""The whole system, from outside: a browser, kill -9 and whatever else takes a real machine."""
+"""End-to-end tests that use real processes, browsers, containers and signals."""

@@ -1,4 +1,4 @@
-"""Examples that have pages, built and served as ``make`` does it, on a cluster that is there."""
+"""Helpers that build the web examples as ``make`` does and serve them against a running cluster."""
 
 import contextlib
 import shutil
@@ -14,7 +14,7 @@ EXAMPLES = ROOT / "examples"
 
 
 def built(name: str, folder: Path) -> Path:
-    """A copy of the example with its pages, built with the Node that there is."""
+    """Copy an example into ``directory``, build its pages with the installed Node.js, and return the copy's path."""
     place = folder / name
     shutil.copytree(EXAMPLES / name, place, ignore=shutil.ignore_patterns("node_modules", "built"))
     shutil.copy(EXAMPLES / "__main__.py", folder)
@@ -24,7 +24,7 @@ def built(name: str, folder: Path) -> Path:
 
 @contextlib.contextmanager
 def served(place: Path, cluster: LocalCluster, told: Mapping[str, str]) -> Iterator[str]:
-    """``python examples NAME``: its address. ``told``: more of its environment."""
+    """Run ``python examples NAME`` with additional environment variables, and yield its URL."""
     (port,) = free_ports(1)
     told = {
         "DURABLE_STREAMS_TARGET": ",".join(cluster.targets),
@@ -35,7 +35,7 @@ def served(place: Path, cluster: LocalCluster, told: Mapping[str, str]) -> Itera
     command = [sys.executable, str(place.parent), place.name]
     process = Process(command, clean_environment() | told, place, place / "stderr.log")
     try:
-        until(lambda: "Uvicorn running" in process.errors or not process.running, "it does not start")
+        until(lambda: "Uvicorn running" in process.errors or not process.running, "the example did not start")
         yield f"http://{LOOPBACK}:{port}"
         assert "Traceback" not in process.errors, process.errors
     finally:

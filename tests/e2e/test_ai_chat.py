@@ -1,4 +1,4 @@
-"""The pages of ``examples/ai-chat`` in a browser, on three nodes: reloaded, in two tabs, while a leader dies."""
+"""Browser tests of ``examples/ai-chat`` on three nodes, with page reloads, two tabs and a leader failure."""
 
 import asyncio
 import contextlib
@@ -24,22 +24,22 @@ pytestmark = pytest.mark.nightly(part="browser")
 PAGES = ("vercel", "tanstack", "query")
 ANSWER = "[...document.querySelectorAll('article.assistant')].at(-1)?.textContent ?? ''"
 WORDS = f"({ANSWER}).trim().split(/\\s+/).filter(Boolean).length"
-IDLE = "[...document.querySelectorAll('button')].some((each) => each.textContent === 'Send')"
-STOP = "[...document.querySelectorAll('button')].find((each) => each.textContent === 'Stop')"
+IDLE = "[...document.querySelectorAll('button')].some((button) => button.textContent === 'Send')"
+STOP = "[...document.querySelectorAll('button')].find((button) => button.textContent === 'Stop')"
 SCREENSHOTS = Path(os.environ["SCREENSHOTS"]) if "SCREENSHOTS" in os.environ else None
-"""A folder for them, to be looked at, or for the example's README."""
+"""Optional directory in which to save screenshots, for inspection or for the example's README."""
 
 
 @pytest.fixture(scope="module")
-def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The example with its pages, built with the Node that there is."""
+def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build the example and return its directory."""
     return examples.built("ai-chat", tmp_path_factory.mktemp("examples"))
 
 
 def application(
     place: Path, cluster: LocalCluster, secure: Path | None, pause_s: float
 ) -> contextlib.AbstractContextManager[str]:
-    """The example on a cluster that is there; ``secure`` and ``pause_s``: see ``world``."""
+    """Serve the example against a running cluster. See ``world`` for the arguments."""
     told = {"CHAT_PAUSE": str(pause_s)}
     if secure is not None:
         key = tomllib.loads((secure / "auth.toml").read_text())["signing"]["keys"][0]
@@ -55,7 +55,7 @@ async def asked(client: aiohttp.ClientSession, url: str) -> int:
 
 
 async def say(tab: Tab, text: str) -> None:
-    """As a person would."""
+    """Type a message and click Send."""
     await tab.until(f"document.querySelector('input') && {IDLE}")
     await tab.value("document.querySelector('input').focus()")
     await tab.call("Input.insertText", text=text)
@@ -63,7 +63,7 @@ async def say(tab: Tab, text: str) -> None:
 
 
 async def both(first: Tab, second: Tab) -> str:
-    """The answer, the same in both tabs once nothing more comes."""
+    """Wait until the response is complete, assert that both tabs show the same text, and return it."""
     for tab in (first, second):
         await tab.until(f"{IDLE} && {WORDS} > 0")
     texts = {str(await tab.value(ANSWER)).strip() for tab in (first, second)}
@@ -75,9 +75,13 @@ async def both(first: Tab, second: Tab) -> str:
 async def world(
     folder: Path, place: Path, secure: Path | None = None, pause_s: float = 0.05
 ) -> AsyncIterator[tuple[Tabs, LocalCluster, str, aiohttp.ClientSession]]:
-    """``secure``: the folder of ``durable-streams secure``, by which the cluster asks who it is.
+    """Start a cluster, the example and a browser.
 
-    ``pause_s``: between two words of an answer, which has seventy.
+    Args:
+        folder: A scratch directory.
+        place: The directory of the built example.
+        secure: A directory created by ``durable-streams secure``. Enables TLS and authentication.
+        pause_s: The delay between the words of the 70-word response.
     """
     cluster = LocalCluster(folder / "cluster", **({"config": str(secure / "node.toml")} if secure is not None else {}))
     with contextlib.ExitStack() as stack:
@@ -108,13 +112,13 @@ async def _survives(page: str, folder: Path, place: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_an_answer_survives(page: str, tmp_path: Path, built: Path) -> None:
-    asyncio.run(_survives(page, tmp_path, built))
+def test_an_answer_survives(page: str, tmp_path: Path, example_dir: Path) -> None:
+    asyncio.run(_survives(page, tmp_path, example_dir))
 
 
 async def _stops(page: str, folder: Path, place: Path) -> None:
     assert main.main(["secure", str(folder / "secure")]) == 0
-    # Half a minute is left when it is stopped: no browser is so slow that the answer ends by itself.
+    # About 30 seconds of the response remain when Stop is clicked, so it cannot finish first even in a slow browser.
     async with world(folder, place, folder / "secure", pause_s=0.5) as (browser, _, url, client):
         first = await browser.open()
         await first.go(f"{url}/{page}.html")
@@ -131,6 +135,6 @@ async def _stops(page: str, folder: Path, place: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES)
 def test_who_presses_stop_stops_it_for_all_also_where_nodes_ask_who_it_is(
-    page: str, tmp_path: Path, built: Path
+    page: str, tmp_path: Path, example_dir: Path
 ) -> None:
-    asyncio.run(_stops(page, tmp_path, built))
+    asyncio.run(_stops(page, tmp_path, example_dir))

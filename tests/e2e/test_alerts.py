@@ -1,4 +1,4 @@
-"""Alert rules against series as Prometheus has them: each fires of what it is for, and none in an hour of load."""
+"""Tests of the Prometheus alert rules: each fires on its own condition, and none fires under healthy load."""
 
 import subprocess
 from collections.abc import Mapping
@@ -15,7 +15,7 @@ ALERTS = CHART / "files" / "alerts.yaml"
 RULES = {rule["alert"]: rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]}
 PODS = ("s-0", "s-1", "s-2")
 HOUR = 240
-"""Samples, of fifteen seconds each."""
+"""The number of 15-second samples in one hour."""
 BUCKETS_MS = (1, 10, 100, 250, 1000)
 
 
@@ -26,7 +26,7 @@ def series(name: str, values: str, **labels: str) -> dict[str, str]:
 
 
 def backed_up(at_s: float) -> dict[str, str]:
-    """The last time, as kube-state-metrics says it; the series here begin at 0."""
+    """Return the kube-state-metrics series for the last successful backup. Test time starts at 0."""
     labels = 'namespace="ns",cronjob="s-durable-streams-backup"'
     return {"series": f"kube_cronjob_status_last_successful_time{{{labels}}}", "values": steady(at_s)}
 
@@ -40,7 +40,7 @@ def growing(step: float) -> str:
 
 
 def histogram(name: str, pod: str, slow: float) -> list[dict[str, str]]:
-    """A hundred a sample, so many of which take between a quarter of a second and a whole one; the others a few ms."""
+    """Return a histogram with 100 observations per sample: ``slow`` take 0.25 to 1 s, the rest 1 to 10 ms."""
     rows = []
     for bound in BUCKETS_MS:
         count = 100 if bound == 1000 else 100 - slow if bound >= 10 else 0
@@ -49,7 +49,7 @@ def histogram(name: str, pod: str, slow: float) -> list[dict[str, str]]:
 
 
 def normal() -> list[dict[str, str]]:
-    """Three nodes under load; one restart, of which the lead changes twice."""
+    """Return the series of three healthy nodes under load, with one restart that causes two leader changes."""
     rows: list[dict[str, str]] = []
     for pod in PODS:
         rows += [
@@ -86,7 +86,7 @@ def normal() -> list[dict[str, str]]:
 
 
 def changed(*wrong: dict[str, str], without: tuple[str, ...] = ()) -> list[dict[str, str]]:
-    """What is normal but for these; ``without`` what is of these pods."""
+    """Return the healthy series with ``overrides`` applied and the series of the pods in ``without`` removed."""
     kept = {row["series"]: row for row in normal() if not any(f'pod="{pod}"' in row["series"] for pod in without)}
     return list((kept | {row["series"]: row for row in wrong}).values())
 
@@ -122,7 +122,7 @@ CAUSES: Mapping[str, list[dict[str, str]]] = {
 
 
 def promtool(folder: Path, rows: list[dict[str, str]], alerts: Mapping[str, bool], at: str) -> str:
-    """What promtool has against it that exactly those of the alerts fire at this time that are said to."""
+    """Check whether each alert fires at time ``at`` as expected. Return promtool's errors, or "" on success."""
     expressions = []
     for name, fires in alerts.items():
         firing = f'ALERTS{{alertname="{name}",alertstate="firing"}}'
@@ -139,7 +139,7 @@ def promtool(folder: Path, rows: list[dict[str, str]], alerts: Mapping[str, bool
 def test_rules_are_well_formed() -> None:
     done = subprocess.run(["promtool", "check", "rules", str(ALERTS)], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert set(CAUSES) == set(RULES), "each is tried"
+    assert set(CAUSES) == set(RULES), "every rule needs a test case"
     for rule in RULES.values():
         assert set(rule["annotations"]) == {"summary", "description"}
         assert rule["labels"]["severity"] in ("warning", "critical")
@@ -164,7 +164,7 @@ def test_a_backup_that_never_succeeded_is_missing(tmp_path: Path) -> None:
 
 
 def test_that_all_are_gone_is_told_for_an_hour(tmp_path: Path) -> None:
-    """What only nodes tell is not there any more: a rule about it has nothing to look at."""
+    """The nodes' series disappear with the nodes, so the rule cannot rely on their current values."""
     ended = [
         {**row, "values": row["values"].replace(f"x{HOUR}", "x40")} for row in normal() if "0x40" not in row["values"]
     ]
@@ -176,7 +176,7 @@ def test_that_all_are_gone_is_told_for_an_hour(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("alert", RULES)
 def test_each_is_told_by_what_it_is_for_alone(tmp_path: Path, alert: str) -> None:
-    """No other one fires with it but one that says the same in other words."""
+    """No other alert fires, except one that describes the same condition."""
     same = {
         "DurableStreamsQuorumLost": {"DurableStreamsNodeMissing"},
         "DurableStreamsAppendsRejected": {"DurableStreamsDiskFull"},

@@ -1,4 +1,4 @@
-"""Three nodes under load, backed up into a bucket, destroyed, and made anew: what was acknowledged before is there."""
+"""Backup of a three-node cluster to S3 under load, and a restore that keeps all previously acknowledged writes."""
 
 import itertools
 import threading
@@ -15,7 +15,7 @@ from durable_streams_client.cli import main
 from durable_streams_client.errors import PlaceError
 from durable_streams_client.sync import Client
 from tests.client.admin.backup import contract
-from tests.e2e.three import start, three
+from tests.e2e.three_nodes import start, three
 from tests.support.server_process import LOOPBACK, Server, free_ports
 
 pytestmark = pytest.mark.nightly(part="e2e")
@@ -26,7 +26,7 @@ TEXT = "text/plain"
 
 @pytest.fixture(scope="module")
 def bucket() -> Iterator[str]:
-    """Of a store on this machine that speaks as S3 does; where it is, is said as to any AWS program."""
+    """Start a local S3 emulator, configure it through the standard AWS variables, and yield a repository URL."""
     from moto.server import ThreadedMotoServer  # Installed only for the nightly tier.
 
     (port,) = free_ports(1)
@@ -35,7 +35,7 @@ def bucket() -> Iterator[str]:
     told = {
         "AWS_ENDPOINT_URL": f"http://{LOOPBACK}:{port}",
         "AWS_REGION": "eu-central-1",
-        "AWS_ACCESS_KEY_ID": "somebody",
+        "AWS_ACCESS_KEY_ID": "test-key-id",
         "AWS_SECRET_ACCESS_KEY": "secret",
     }
     with pytest.MonkeyPatch.context() as environment:
@@ -52,11 +52,11 @@ def bucket() -> Iterator[str]:
 def test_a_bucket_keeps_what_a_folder_does(bucket: str) -> None:
     contract.check(place(f"{bucket}-contract", {"AWS_REGION": "eu-central-1"}))
     with pytest.raises(PlaceError, match="NoSuchBucket"):
-        place("s3://nobody/has/it", {"AWS_REGION": "eu-central-1"}).names("files")
+        place("s3://missing/bucket/prefix", {"AWS_REGION": "eu-central-1"}).names("files")
 
 
 class Writer:
-    """Appends numbers, one after the other, and knows up to which they are acknowledged."""
+    """A thread that appends consecutive numbers and tracks the last acknowledged one."""
 
     def __init__(self, target: str, path: str) -> None:
         self.acknowledged = 0
@@ -89,24 +89,24 @@ def test_a_cluster_that_is_gone_is_made_anew(bucket: str, tmp_path: Path) -> Non
         targets = [f"{LOOPBACK}:{node.ports['grpc']}" for node in nodes.values()]
         writers = [Writer(target, f"log/{number}") for number, target in enumerate(targets)]
         url = nodes["n1"].stream("log/0")
-        while any(each.acknowledged < 20 for each in writers):
-            assert all(each._thread.is_alive() for each in writers)
-        # Somebody has read so far, and comes back when all is over.
+        while any(writer.acknowledged < 20 for writer in writers):
+            assert all(writer._thread.is_alive() for writer in writers)
+        # This reader saves its offset and resumes from it after the restore.
         with official.stream(url, offset="-1", live=False) as answer:
             seen, offset = answer.read_text(), answer.offset
         for _ in range(2):
-            before = [each.acknowledged for each in writers]
+            before = [writer.acknowledged for writer in writers]
             create = ["admin", "backup", "create", bucket, "--target", targets[1], "--keep", "1"]
             assert main.main(create) == 0
-        for each in writers:
-            each.end()
+        for writer in writers:
+            writer.end()
     for node in nodes.values():
         assert not node.process.running if node.process else True
 
     new = {name: Server(tmp_path / "new" / name) for name in nodes}
     first, *others = new.values()
     assert main.main(["admin", "restore", bucket, str(first.folder / "data"), "--node", "n1"]) == 0
-    # As the chart starts them: an empty one finds the node that has something, and joins it.
+    # Start the nodes as the chart does. The empty nodes discover the restored node and join it.
     members = ",".join(f"{name}={LOOPBACK}:{each.ports['peer']}" for name, each in new.items())
     for name, each in new.items():
         each.arguments = ["--node", name, "--initial-cluster", members]

@@ -1,17 +1,17 @@
-"""The npm client in a real browser, on another origin than the server's: what CORS must allow and expose."""
+"""CORS tests that run the npm client in a real browser, on a different origin from the server's."""
 
 from pathlib import Path
 
 import httpx
 import pytest
 
-from tests.e2e.browsing import Reports, chromium, pages, play
+from tests.e2e.chromium import Reports, chromium, pages, play
 from tests.support.server_process import running_server
 
 pytestmark = [pytest.mark.integration, pytest.mark.serial]
 
 CHECKS = 23
-# Those a page can meet only from routes or in states that this test does not make.
+# Exposed headers that appear only on routes or in states that the browser test does not cover.
 ALSO_EXPOSED = {"retry-after", "upstream-content-type", "upstream-status"}
 
 

@@ -1,4 +1,4 @@
-"""examples/compose, started as it is written: each service from the image, found by its name."""
+"""Tests that run the services of ``examples/compose`` unmodified, from the image and under their host names."""
 
 import asyncio
 import contextlib
@@ -26,7 +26,7 @@ COMPOSE = yaml.safe_load((EXAMPLE / "compose.yaml").read_text())
 SERVICES: dict[str, Any] = COMPOSE["services"]
 TOKENS = yaml.safe_load((EXAMPLE / "tokens.yaml").read_text())
 KEY = 64 * "7"
-"""As the variable SIGNING_KEY."""
+"""The value of the ``SIGNING_KEY`` variable."""
 LIMIT_S = 60.0
 
 
@@ -41,14 +41,14 @@ def container() -> Iterator[Container]:
 
 
 def with_tokens(name: str, service: Any) -> Any:
-    """What ``docker compose -f compose.yaml -f tokens.yaml`` makes of a service."""
+    """Merge a service with its override, like ``docker compose -f compose.yaml -f tokens.yaml``."""
     more = TOKENS["services"][name]
     assert more.keys() == {"environment", "configs"}
     return {**service, "environment": service["environment"] | more["environment"], "configs": more["configs"]}
 
 
 def files_of(config: Any) -> Mount:
-    """The folder in which a service finds its file."""
+    """Return a mount that provides a Compose config file."""
     folder, _, name = config["target"].rpartition("/")
     text, found = re.subn(r"\$\{SIGNING_KEY:\?[^}$]*\}", KEY, TOKENS["configs"][config["source"]]["content"])
     assert found == 1
@@ -56,8 +56,8 @@ def files_of(config: Any) -> Mount:
 
 
 def pod_of(name: str, service: Any) -> Pod:
-    mounts = [files_of(each) for each in service.get("configs", ())]
-    mounts += [Mount(place, claim=claim) for claim, place in (each.split(":") for each in service.get("volumes", ()))]
+    mounts = [files_of(config) for config in service.get("configs", ())]
+    mounts += [Mount(place, claim=claim) for claim, place in (spec.split(":") for spec in service.get("volumes", ()))]
     return Pod(
         name=name,
         image=service["image"],
@@ -137,5 +137,5 @@ def test_it_is_of_the_image_that_make_builds() -> None:
     said = run("make", "-n", "image")
     for service in SERVICES.values():
         assert f"'{service['image']}'" in said
-        assert service["pull_policy"] == "never", "nobody publishes it"
+        assert service["pull_policy"] == "never", "the image is not published"
     assert json.dumps(COMPOSE["volumes"]) == '{"n1": null, "n2": null, "n3": null}'

@@ -1,6 +1,6 @@
-"""A Prometheus that reads three live nodes and a gateway: what the dashboard asks for is there, and no alert fires.
+"""Tests of the dashboard and alerts against a real Prometheus that scrapes three nodes and a gateway.
 
-``CALM_MINUTES=60``: for so long; without it for as long as it takes to see each panel filled.
+By default, the load runs until every panel has data. ``SOAK_MINUTES=60`` keeps it running for another hour.
 """
 
 import contextlib
@@ -33,15 +33,15 @@ DASHBOARD = json.loads((CHART / "files" / "dashboard.json").read_text())
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
 QUERIES = [(panel["title"], target["expr"]) for panel in PANELS for target in panel["targets"]]
 RULES = (CHART / "files" / "alerts.yaml").read_text()
-# Of which there is nothing to see in a healthy cluster that does without TLS.
+# Metrics that a healthy cluster without TLS does not export.
 ABSENT = {"durable_streams_peer_rejected_total", "durable_streams_certificate_expiry_timestamp_seconds"}
-CALM_S = 60 * float(os.environ.get("CALM_MINUTES", "0"))
+CALM_S = 60 * float(os.environ.get("SOAK_MINUTES", "0"))
 TALKS = 8
 VARIABLES = {"$namespace": ".*", "$job": ".*", "$__rate_interval": "10s"}
 
 
 class Prometheus:
-    """As much of its API as is asked here."""
+    """A minimal client for the Prometheus HTTP API."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -56,13 +56,13 @@ class Prometheus:
         return found
 
     def alerts(self) -> list[str]:
-        """Of which the condition holds, be it for long or not."""
+        """Return the names of the pending and firing alerts."""
         return [each["labels"]["alertname"] for each in self._get("alerts")["alerts"]]
 
 
 @contextlib.contextmanager
 def prometheus(folder: Path, ports: list[int]) -> Iterator[Prometheus]:
-    """Reads these ops listeners every second."""
+    """Run a Prometheus server that scrapes the given ops ports every second."""
     (port,) = free_ports(1)
     targets = [f"{LOOPBACK}:{each}" for each in ports]
     config = {
@@ -85,7 +85,7 @@ def prometheus(folder: Path, ports: list[int]) -> Iterator[Prometheus]:
 
 @contextlib.contextmanager
 def load(cluster: LocalCluster, gateway: GatewayServer) -> Iterator[None]:
-    """Eight conversations at a time: 200 short appends each over gRPC, read at times, and followed to the end."""
+    """Run eight concurrent sessions. Each makes 200 small gRPC appends, with periodic reads and a live reader."""
     ended = threading.Event()
 
     def write(name: str) -> None:
@@ -102,7 +102,7 @@ def load(cluster: LocalCluster, gateway: GatewayServer) -> Iterator[None]:
             stream.close()
 
     def follow(name: str) -> None:
-        until(lambda: _exists(gateway.stream(name)), "the stream is not there")
+        until(lambda: _exists(gateway.stream(name)), "the stream was not created")
         with urllib.request.urlopen(f"{gateway.stream(name)}?offset=-1&live=sse", timeout=90) as answer:
             while answer.readline():
                 pass
@@ -140,13 +140,13 @@ def test_what_the_dashboard_asks_for_is_there_and_no_alert_fires(tmp_path: Path)
         watching = stack.enter_context(prometheus(tmp_path, [*ports, gateway.ports["ops"]]))
         stack.enter_context(load(cluster, gateway))
         enough = "sum(rate(durable_streams_append_bytes_total[10s])) > 0 and sum(up) == 4"
-        until(lambda: _asks(watching, enough), "nothing is counted")
-        until(lambda: _asks(watching, "sum(durable_streams_live_readers) > 0"), "no reader is seen")
-        # A rate needs two scrapes of its series, and each series begins when what it counts first happens.
-        until(lambda: not unanswered(watching), lambda: f"no answer: {unanswered(watching)}")
-        # One moment in which this machine stands still is in the first minutes' percentiles, and fires nothing.
+        until(lambda: _asks(watching, enough), "Prometheus does not see all targets and the appends")
+        until(lambda: _asks(watching, "sum(durable_streams_live_readers) > 0"), "Prometheus sees no live reader")
+        # A rate needs two scrapes, and a series exists only after its first event.
+        until(lambda: not unanswered(watching), lambda: f"panels without data: {unanswered(watching)}")
+        # One stall of the test machine dominates the early percentiles, so these two alerts may be pending.
         calm = lambda: not {*watching.alerts()} - {"DurableStreamsHighEventLoopLag", "DurableStreamsSlowDisk"}  # noqa: E731
-        until(calm, lambda: f"{watching.alerts()} though all is well")
+        until(calm, lambda: f"alerts on a healthy cluster: {watching.alerts()}")
         absent = {name for name in names_in(RULES) if not watching.query(name)}
         assert absent <= ABSENT
         time.sleep(CALM_S)
@@ -154,19 +154,19 @@ def test_what_the_dashboard_asks_for_is_there_and_no_alert_fires(tmp_path: Path)
 
 
 def unanswered(watching: Prometheus) -> list[str]:
-    """The panels, with their queries, that have nothing to show."""
+    """Return the title and query of each panel that has no data."""
     return [f"{title}: {asked}" for title, asked in QUERIES if not watching.query(filled(asked))]
 
 
 def filled(expression: str) -> str:
-    """As Grafana fills variables in, for everything."""
+    """Substitute the Grafana variables with values that select everything."""
     for variable, value in VARIABLES.items():
         expression = expression.replace(variable, value)
     return expression
 
 
 def names_in(text: str) -> set[str]:
-    """Every series that is asked for."""
+    """Return the metric names that occur in ``text``."""
     return set(re.findall(r"\bdurable_streams_\w+", text))
 
 
@@ -183,13 +183,13 @@ def test_panels_show_what_there_is_by_its_names() -> None:
             assert selector.startswith('{namespace=~"$namespace",job=~"$job"'), expression
 
 
-@pytest.mark.parametrize("what", ["a node", "a gateway"])
-def test_promtool_finds_nothing_wrong_with_the_metrics(tmp_path: Path, what: str) -> None:
+@pytest.mark.parametrize("role", ["node", "gateway"])
+def test_promtool_finds_nothing_wrong_with_the_metrics(tmp_path: Path, role: str) -> None:
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(running_cluster(folder=tmp_path / "nodes"))
         gateway = GatewayServer(tmp_path / "gateway", cluster.targets)
         stack.enter_context(running(gateway))
-        url = gateway.ops_url if what == "a gateway" else f"http://{LOOPBACK}:{cluster.base_port + 3}"
+        url = gateway.ops_url if role == "gateway" else f"http://{LOOPBACK}:{cluster.base_port + 3}"
         with urllib.request.urlopen(f"{url}/metrics", timeout=20) as answer:
             text = answer.read()
     done = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, check=False)

@@ -1,4 +1,4 @@
-"""The programs of ``examples/`` do what they say."""
+"""Tests that run the programs in ``examples/``."""
 
 import asyncio
 import re
@@ -44,7 +44,7 @@ def test_an_application_with_a_node_in_it(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "uvicorn", "--app-dir", str(ROOT / "examples"), "--port", "0", "embedded:app"]
     process = Process(command, clean_environment(), tmp_path, tmp_path / "stderr.log")
     try:
-        until(lambda: "running on" in process.errors or not process.running, "it does not start")
+        until(lambda: "running on" in process.errors or not process.running, "uvicorn did not start")
         found = re.search(r"running on (http://[0-9.:]+)", process.errors)
         assert found, process.errors
         with httpx.Client(trust_env=False) as http:

@@ -1,6 +1,7 @@
-"""Two gateways in front of three nodes: many who read one stream through one, while it is written through the other.
+"""Gateway failover test: one gateway takes the appends to a stream, and another serves many live readers.
 
-Nodes are restarted, the leader is killed, and at last the readers' gateway is. ``GATEWAY_READERS=1000``: so many read.
+The test restarts each node, kills the leader twice, and finally kills the readers' gateway. ``GATEWAY_READERS`` sets
+the number of readers (default 200; use 1000 for a long run).
 """
 
 import asyncio
@@ -14,7 +15,7 @@ import httpx
 import pytest
 
 from tests.e2e.test_sdk import killed, restarted
-from tests.e2e.three import three
+from tests.e2e.three_nodes import three
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Server, running
 
@@ -22,25 +23,25 @@ pytestmark = pytest.mark.nightly(part="e2e")
 
 READERS = int(os.environ.get("GATEWAY_READERS", "200"))
 PAUSE_S = 0.02
-"""Between two appends."""
+"""Delay between appends."""
 CALM = 50
-"""Appends between two faults."""
+"""The number of appends between faults."""
 PATIENCE_S = 600.0
 STREAM = "numbers"
 EVENT = re.compile(rb"event: (data|control)\n((?:data:.*\n)+)\n")
 
 
 class Reader:
-    """Reads numbers, one a line, and takes them with the control event that follows them."""
+    """An SSE reader of consecutive numbers, one per line. Data counts as received once its control event arrives."""
 
     def __init__(self, port: int) -> None:
         self.port = port
         self.next = 0
-        """The number that has to come."""
+        """The next expected number."""
         self.offset = "-1"
         self.events = 0
         self.cut: list[str] = []
-        """How its connections ended."""
+        """The reason for each disconnect."""
         self.task = asyncio.ensure_future(self._run())
 
     async def _run(self) -> None:
@@ -52,7 +53,7 @@ class Reader:
             assert head.startswith(b"HTTP/1.1 200 "), head
             while size := int(await reader.readuntil(b"\r\n"), 16):
                 self._take((await reader.readexactly(size + 2))[:-2])
-            self.cut.append("its end")
+            self.cut.append("end of response")
         except (OSError, EOFError) as error:
             self.cut.append(repr(error))
         finally:
@@ -67,25 +68,25 @@ class Reader:
             self.events += 1
             self.offset = json.loads(lines[5:])["streamNextOffset"]
             expected = [b"%d" % number for number in range(self.next, self.next + len(came))]
-            assert came == expected, f"{self.next} was to come, and {came[:3]} did"
+            assert came == expected, f"expected numbers from {self.next}, received {came[:3]}"
             self.next += len(came)
             came = []
-        assert not came, "data without its control event"
+        assert not came, "data event without a control event"
 
     def again(self) -> None:
-        """Go on where it was."""
+        """Reconnect and resume from the last offset."""
         self.task = asyncio.ensure_future(self._run())
 
 
 class Traffic:
-    """A writer through one gateway and readers through another."""
+    """A writer on one gateway and readers on another."""
 
     def __init__(self, written: GatewayServer, read: GatewayServer) -> None:
         self.url = written.stream(STREAM)
         self.readers = [Reader(read.ports["http"]) for _ in range(READERS)]
         self.sent = 0
         self.again = 0
-        """Requests that were made another time."""
+        """The number of retried appends."""
         self._stop = asyncio.Event()
         self.writing = asyncio.ensure_future(self._write())
 
@@ -109,7 +110,7 @@ class Traffic:
                 await asyncio.sleep(PAUSE_S)
 
     async def during(self, faults: Callable[[], object]) -> None:
-        """Nobody's read may end meanwhile, nor while some more is written."""
+        """Inject faults, and assert that no reader is disconnected during them or during the following appends."""
         breaking = asyncio.ensure_future(self._break(faults))
         tasks = {breaking, self.writing, *(each.task for each in self.readers)}
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -119,20 +120,20 @@ class Traffic:
     async def _break(self, faults: Callable[[], object]) -> None:
         await asyncio.to_thread(faults)
         calm = self.sent + CALM
-        while self.sent < calm:  # noqa: ASYNC110  # the writer sets no event for each
+        while self.sent < calm:  # noqa: ASYNC110  # The writer sets no event.
             await asyncio.sleep(PAUSE_S)
 
     def check(self) -> None:
-        """All go on."""
+        """Assert that all readers are still connected and the writer has not failed."""
         ended = [each for each in self.readers if each.task.done()]
         for each in ended:
             each.task.result()
-        assert not ended, f"{len(ended)} reads ended: {ended[0].cut}"
+        assert not ended, f"{len(ended)} readers were disconnected: {ended[0].cut}"
         if self.writing.done():
             self.writing.result()
 
     async def stop(self) -> None:
-        """Write no more, and return when everybody has everything."""
+        """Stop the writer and wait until every reader has received all numbers."""
         self._stop.set()
         await self.writing
         while any(each.next < self.sent for each in self.readers):
@@ -148,8 +149,8 @@ async def run(servers: dict[str, Server], written: GatewayServer, read: GatewayS
         while any(each.offset == "-1" for each in traffic.readers):
             traffic.check()
             await asyncio.sleep(0.05)
-        for each in servers.values():
-            await traffic.during(lambda: restarted({"": each}))  # noqa: B023
+        for node in servers.values():
+            await traffic.during(lambda: restarted({"": node}))  # noqa: B023
         for _ in range(2):
             await traffic.during(lambda: killed(servers))
         traffic.check()
@@ -170,7 +171,7 @@ async def run(servers: dict[str, Server], written: GatewayServer, read: GatewayS
         for each in traffic.readers:
             each.task.cancel()
         await asyncio.gather(*(each.task for each in traffic.readers), return_exceptions=True)
-    return f"{traffic.sent} appends, {traffic.again} of them again, {events} events to {READERS} readers"
+    return f"{traffic.sent} appends, {traffic.again} retries, {events} events to {READERS} readers"
 
 
 def test_readers_notice_nothing_of_nodes_that_die(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The image: what is in it is what its files say, and nobody in it may do more than serve."""
+"""Tests of the container image's metadata, contents, user and size."""
 
 import json
 import re
@@ -70,6 +70,6 @@ def test_the_command_in_it_answers() -> None:
 
 
 def test_it_is_no_larger_than_it_was(container: Container) -> None:
-    """Some 122 MiB of ours above the base and Debian's Python: 16 for TLS and tokens (cryptography), 11 for S3."""
+    """About 122 MiB on top of the base image and Debian's Python, including 16 for cryptography and 11 for S3."""
     size = int(run("du", "-sb", str(container.root / "opt")).split()[0])
-    assert size < 125 * 2**20, f"{NAME} has {size >> 20} MiB of its own"
+    assert size < 125 * 2**20, f"/opt in {NAME} is {size >> 20} MiB"

@@ -1,4 +1,4 @@
-"""A stand-alone gateway behind nginx, as README configures it: many live reads in one page, over HTTP/2."""
+"""Browser test of a standalone gateway behind the README's nginx configuration, with many live reads over HTTP/2."""
 
 import contextlib
 import re
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.browsing import Reports, pages, play
+from tests.e2e.chromium import Reports, pages, play
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, ROOT, free_ports, running, running_server, until
 
@@ -28,7 +28,7 @@ def program(name: str, package: str) -> str:
 
 
 def configuration(folder: Path, port: int, gateway: int) -> str:
-    """README's, word by word but for the ports and the certificate, in a process of its own."""
+    """Return the README's nginx configuration with test ports and a test certificate, as a standalone file."""
     block = re.search(r"```nginx\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     assert block is not None
     certificate = f"ssl_certificate {folder}/cert.pem; ssl_certificate_key {folder}/key.pem;"
@@ -43,14 +43,13 @@ def configuration(folder: Path, port: int, gateway: int) -> str:
     temporary = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     paths = "".join(f"{name}_temp_path {folder}/{name};\n" for name in temporary)
     own = f"daemon off; pid {folder}/pid; error_log {folder}/error.log; worker_processes 1;\nevents {{}}\n"
-    return (
-        f"{own}http {{\nlog_format spoken $server_protocol; access_log {folder}/access.log spoken;\n{paths}{text}}}\n"
-    )
+    access_log = f"log_format protocol $server_protocol; access_log {folder}/access.log protocol;"
+    return f"{own}http {{\n{access_log}\n{paths}{text}}}\n"
 
 
 @contextlib.contextmanager
 def nginx(folder: Path, gateway: int) -> Iterator[str]:
-    """In front of a gateway; gives the address."""
+    """Run nginx in front of a gateway and yield its URL."""
     folder.mkdir()
     (port,) = free_ports(1)
     make = [program("openssl", "openssl"), "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", *SUBJECT]
@@ -69,7 +68,7 @@ def nginx(folder: Path, gateway: int) -> Iterator[str]:
         return False
 
     try:
-        until(listens, "nginx does not listen")
+        until(listens, "nginx did not start listening")
         yield f"https://{LOOPBACK}:{port}"
     finally:
         child.send_signal(signal.SIGTERM)

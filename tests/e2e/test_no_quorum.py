@@ -1,4 +1,4 @@
-"""A node that is left alone of three says so, over gRPC and HTTP alike: nothing was stored, try again later."""
+"""A node without a quorum rejects gRPC and HTTP requests with a retryable error that guarantees no effect."""
 
 import asyncio
 from pathlib import Path
@@ -14,7 +14,7 @@ from tests.support.server_process import LOOPBACK, until
 pytestmark = pytest.mark.integration
 
 PATIENCE_S = 25.0
-"""A node waits fifteen seconds for a leader itself."""
+"""Longer than the 15 seconds for which a node waits for a leader."""
 
 
 def readiness(url: str) -> str:
@@ -42,8 +42,8 @@ def test_no_quorum(tmp_path: Path) -> None:
             for name in cluster.names:
                 if name != left:
                     kill(cluster.pids[name])
-            # Until then it hands on what it is asked, and does not know what becomes of that.
-            await asyncio.to_thread(until, lambda: ", no leader" in readiness(ops), "it still believes in a leader")
+            # Until the node notices that the leader is gone, it forwards requests, and their outcome is unknown.
+            await asyncio.to_thread(until, lambda: ", no leader" in readiness(ops), "the node still reports a leader")
             await asyncio.gather(refused(cluster.targets[place]), refused(cluster.urls[place]))
 
     asyncio.run(main())

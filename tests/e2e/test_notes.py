@@ -1,4 +1,4 @@
-"""``examples/notes`` in browsers, on three nodes: two people and an agent write one text, while a leader dies."""
+"""Browser test of ``examples/notes``: two users and an agent edit one document during a leader failure."""
 
 import asyncio
 import contextlib
@@ -17,13 +17,13 @@ from tests.support.server_process import running
 pytestmark = pytest.mark.nightly(part="browser")
 
 SCREENSHOTS = Path(os.environ["SCREENSHOTS"]) if "SCREENSHOTS" in os.environ else None
-"""A folder for them, to be looked at, or for the example's README."""
+"""Optional directory in which to save screenshots, for inspection or for the example's README."""
 TEXT = """[...document.querySelectorAll('.cm-line')].map((line) => {
     const copy = line.cloneNode(true)
-    copy.querySelectorAll('.cm-ySelectionCaret').forEach((each) => each.remove())
+    copy.querySelectorAll('.cm-ySelectionCaret').forEach((caret) => caret.remove())
     return copy.textContent
 }).join('\\n')"""
-"""Of the notes, without the names at cursors."""
+"""JavaScript expression for the editor's text, without the name labels of remote cursors."""
 WRITTEN = """\
 Summer party of the team
 - [x] Ask who comes
@@ -42,14 +42,14 @@ CONNECTION = {"latency": 0, "downloadThroughput": -1, "uploadThroughput": -1}
 
 
 def has(words: str) -> str:
-    """Whether the notes do."""
+    """Return a JavaScript condition that is true if the editor contains ``text``."""
     return f"({TEXT}).includes({json.dumps(words)})"
 
 
 def writes(name: str) -> str:
-    """Whether a cursor with this name is to be seen."""
-    shown = f"each.textContent === {json.dumps(name)} && each.checkVisibility({{ opacityProperty: true }})"
-    return f"[...document.querySelectorAll('.cm-ySelectionInfo')].some((each) => {shown})"
+    """Return a JavaScript condition that is true if the cursor labeled ``name`` is visible."""
+    shown = f"label.textContent === {json.dumps(name)} && label.checkVisibility({{ opacityProperty: true }})"
+    return f"[...document.querySelectorAll('.cm-ySelectionInfo')].some((label) => {shown})"
 
 
 async def come(tab: Tab, url: str, name: str) -> None:
@@ -67,7 +67,7 @@ async def press(tab: Tab, key: str, code: int, modifiers: int = 0) -> None:
 
 
 async def write(tab: Tab, words: str) -> None:
-    """Letter by letter, as people do."""
+    """Type text one character at a time."""
     for letter in words:
         await (press(tab, "Enter", 13) if letter == "\n" else tab.call("Input.insertText", text=letter))
 
@@ -79,7 +79,8 @@ async def _play(folder: Path) -> None:
         for server in (cluster, gateway):
             await asyncio.to_thread(stack.enter_context, running(server))
         place = await asyncio.to_thread(examples.built, "notes", folder)
-        assert (place / "built" / "notes.js").read_text().count("__ $YJS$ __") == 1  # With two, changes are lost.
+        # Two copies of Yjs would lose updates.
+        assert (place / "built" / "notes.js").read_text().count("__ $YJS$ __") == 1
         serving = examples.served(place, cluster, {"AGENT_PAUSE": "0.05", "DURABLE_STREAMS_URL": gateway.url})
         url = await asyncio.to_thread(stack.enter_context, serving)
         for name in ("one", "other"):
@@ -94,7 +95,7 @@ async def _play(folder: Path) -> None:
             os.kill(cluster.pids[cluster.leader()], 9)
             await asyncio.gather(write(first, "@Ada, and now?\n"), write(second, " of the"))
             await first.until(has("Find a band."))
-            # What one writes without a connection comes later.
+            # Edits made offline are synchronized after the client reconnects.
             await first.call("Network.enable")
             await first.call("Network.emulateNetworkConditions", offline=True, **CONNECTION)
             await asyncio.gather(write(first, "I know one!"), write(second, " team"))

@@ -1,4 +1,4 @@
-"""``examples/presence`` in browsers, on three nodes: people and agents see the same, while a leader dies."""
+"""Browser test of ``examples/presence``: users and agents see the same board during a leader failure."""
 
 import asyncio
 import contextlib
@@ -15,13 +15,13 @@ from tests.support.server_process import running
 pytestmark = pytest.mark.nightly(part="browser")
 
 SCREENSHOTS = Path(os.environ["SCREENSHOTS"]) if "SCREENSHOTS" in os.environ else None
-"""A folder for them, to be looked at, or for the example's README."""
-SETTLED = "[...document.querySelectorAll('li')].every((each) => each.querySelectorAll('span').length === 1)"
-"""Each task has somebody: agents go to one that nobody has, until there is none."""
+"""Optional directory in which to save screenshots, for inspection or for the example's README."""
+SETTLED = "[...document.querySelectorAll('li')].every((task) => task.querySelectorAll('span').length === 1)"
+"""True when every task has exactly one assignee. Agents move to unassigned tasks until none is left."""
 
 
 def on(task: int, name: str) -> str:
-    """Whether somebody is shown there."""
+    """Return a JavaScript condition that is true if ``name`` is shown on the task."""
     return f"[...document.querySelectorAll('li')][{task}]?.innerText.includes('{name}')"
 
 
@@ -56,8 +56,8 @@ async def _play(folder: Path) -> None:
             await take(first, 3)
             for tab in (first, second):
                 await tab.until(f"{on(3, 'Kyle')} && {on(2, 'Sam')}")
-                await tab.until(SETTLED)  # Kyle left a task, so an agent wrote after the leader had died.
-                await tab.until("['Ada', 'Grace'].every((each) => document.body.innerText.includes(each))")
+                await tab.until(SETTLED)  # Kyle left a task, so this proves that an agent wrote after the failure.
+                await tab.until("['Ada', 'Grace'].every((name) => document.body.innerText.includes(name))")
             if SCREENSHOTS is not None:
                 await asyncio.to_thread((SCREENSHOTS / "board.png").write_bytes, await first.screenshot())
             await first.go("about:blank")

@@ -1,4 +1,4 @@
-"""The durable proxy of three nodes and a gateway: who asked dies, somebody else ends it, and a thousand at a time."""
+"""Tests of the durable proxy on three nodes and a gateway: node failure, aborts and 1,000 concurrent responses."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ import pytest
 import yarl
 
 from durable_streams_client.ai import DurableTransport
-from tests.e2e.three import three
+from tests.e2e.three_nodes import three
 from tests.support.fake_llm import Model, answer, model
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Server, running
@@ -22,11 +22,11 @@ pytestmark = pytest.mark.nightly(part="e2e")
 
 SECRET = "a-secret-for-these-tests"
 WITHIN_S = 10.0
-"""Of the death of a node, until readers of what it stored are told."""
+"""Maximum time from a node's failure until readers learn that the response it was storing has ended."""
 TEXT = "".join(f"t{number} " for number in range(50))
 MANY = 1000
 MOST_MIB = 200
-"""What so many answers may add to a node."""
+"""Maximum growth of a node's resident memory during the concurrent responses."""
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ def told(routes: str) -> dict[str, str]:
 
 
 class ProxyNode(Server):
-    """A node with a proxy."""
+    """A node with the proxy enabled."""
 
     routes = ""
 
@@ -49,7 +49,7 @@ class ProxyNode(Server):
 
 
 class ProxyGateway(GatewayServer):
-    """A gateway with one."""
+    """A gateway with the proxy enabled."""
 
     routes = ""
 
@@ -59,7 +59,7 @@ class ProxyGateway(GatewayServer):
 
 @contextlib.asynccontextmanager
 async def threaded(manager: contextlib.AbstractContextManager[T]) -> AsyncIterator[T]:
-    """What waits for processes, while others go on."""
+    """Enter and exit a blocking context manager in a thread, so that the event loop keeps running."""
     value = await asyncio.to_thread(manager.__enter__)
     try:
         yield value
@@ -79,7 +79,7 @@ async def cluster(folder: Path, asked: Model) -> AsyncIterator[tuple[dict[str, S
 
 
 async def ask(client: aiohttp.ClientSession, at: Server, url: str) -> str:
-    """Have it asked; where its answer is."""
+    """Start a proxied request and return the path and query of its response stream."""
     headers = {"upstream-url": url, "upstream-method": "POST"}
     async with client.post(f"{at.url}/v1/proxy?secret={SECRET}", headers=headers, data=b"{}") as made:
         assert made.status == 201, await made.text()
@@ -87,7 +87,7 @@ async def ask(client: aiohttp.ClientSession, at: Server, url: str) -> str:
 
 
 async def to_the_end(client: aiohttp.ClientSession, at: Server, where: str) -> bytes:
-    """Read live until it is closed."""
+    """Long-poll a response stream until it is closed, and return its body."""
     body, offset = b"", "-1"
     while True:
         async with client.get(f"{at.url}{where}&offset={offset}&live=long-poll") as read:
@@ -105,7 +105,7 @@ async def outcome(client: aiohttp.ClientSession, at: Server, where: str) -> str 
 async def _one_dies_and_one_is_ended(folder: Path) -> None:
     async with model() as asked, cluster(folder, asked) as (nodes, client):
         n1, n2, n3 = nodes.values()
-        # What one node stores, another one shows; and ends.
+        # A response that one node stores can be read and aborted through the others.
         where = await ask(client, n1, f"{asked.url}/50/chat")
         assert await to_the_end(client, n2, where) == answer(50)
         assert await outcome(client, n3, where) == "complete"
@@ -116,7 +116,7 @@ async def _one_dies_and_one_is_ended(folder: Path) -> None:
         assert answer(5000).startswith(await reading)
         assert await outcome(client, n2, where) == "aborted"
         await asked.cut_off.wait()
-        # Through a gateway without a node.
+        # A standalone gateway can proxy too.
         gateway = ProxyGateway(folder / "gateway", [f"{LOOPBACK}:{node.ports['grpc']}" for node in nodes.values()])
         gateway.routes = asked.url
         with await asyncio.to_thread(
@@ -125,7 +125,7 @@ async def _one_dies_and_one_is_ended(folder: Path) -> None:
             where = await ask(client, gateway, f"{asked.url}/50/chat")
             assert await to_the_end(client, gateway, where) == answer(50)
             assert await to_the_end(client, n2, where) == answer(50)
-        # A node dies with what it was storing.
+        # Kill a node while it is storing a response.
         where = await ask(client, n1, f"{asked.url}/5000/chat")
         reading = asyncio.create_task(to_the_end(client, n2, where))
         async with asyncio.timeout(60):
@@ -143,9 +143,9 @@ def test_answers_outlive_who_asked_for_them(tmp_path: Path) -> None:
 
 
 async def _through_the_sdk(folder: Path) -> None:
+    """Use the OpenAI client with no change other than its base URL or transport."""
     from openai import AsyncOpenAI  # Installed only for the nightly tier.
 
-    """OpenAI's client, told another address and nothing else."""
     async with model() as asked, cluster(folder, asked) as (nodes, client):
         n1, n2, _ = nodes.values()
         openai = AsyncOpenAI(api_key="sk-none", base_url=f"{n1.url}/x/model/50/v1", max_retries=0)
@@ -154,7 +154,7 @@ async def _through_the_sdk(folder: Path) -> None:
         assert "".join([chunk.choices[0].delta.content or "" async for chunk in said]) == TEXT
         async with chat.with_streaming_response.create(model="scripted", messages=[], stream=True) as raw:
             assert b"".join([piece async for piece in raw.iter_bytes()]) == answer(50)
-        # Who asked leaves after the first token; the rest is there, and was asked for once.
+        # The client disconnects after the first token. The full response is still stored, from one upstream request.
         asked.asked = 0
         async with chat.with_streaming_response.create(model="scripted", messages=[], stream=True) as raw:
             async for _ in raw.iter_bytes():
@@ -164,7 +164,7 @@ async def _through_the_sdk(folder: Path) -> None:
         assert await outcome(client, n2, where) == "complete"
         assert asked.asked == 1
         await openai.close()
-        # And told to go through the proxy: the address is the model's own.
+        # With DurableTransport, the base URL remains the model's own.
         durable = httpx2.AsyncClient(transport=DurableTransport(f"{n2.url}/v1/proxy", SECRET))
         async with AsyncOpenAI(api_key="sk-none", base_url=f"{asked.url}/50/v1", http_client=durable) as openai:
             said = await openai.chat.completions.create(model="scripted", messages=[], stream=True)
@@ -186,7 +186,7 @@ async def _many(folder: Path) -> None:
         grown = n1.resident_mb() - before
         bodies = await asyncio.gather(*(to_the_end(client, n2, where) for where in found))
         assert set(bodies) == {answer(20)}
-        print(f"\n{MANY} answers at a time: {grown:.0f} and {n1.resident_mb() - before:.0f} MiB")
+        print(f"\n{MANY} concurrent responses: memory grew by {grown:.0f}, then {n1.resident_mb() - before:.0f} MiB")
         assert n1.resident_mb() - before < MOST_MIB
 
 

@@ -1,18 +1,18 @@
-"""README's tours: their commands, typed into a shell, print what README says (curl and jq are needed)."""
+"""Tests that run the README's tutorials and compare their output with the README. They need curl and jq."""
 
 from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.tour import README, TOURS, commands, masked, section
+from tests.e2e.readme_runner import README, TOURS, commands, masked, section
 
 pytestmark = pytest.mark.nightly(part="docs")
 
 
-@pytest.mark.parametrize(("heading", "tour"), TOURS.items(), ids=["one node", "a shell", "three nodes", "secure"])
-def test_the_tour_prints_what_readme_shows(heading: str, tour: Callable[[str], str]) -> None:
+@pytest.mark.parametrize(("heading", "tutorial"), TOURS.items(), ids=["one node", "a shell", "three nodes", "secure"])
+def test_the_tour_prints_what_readme_shows(heading: str, tutorial: Callable[[str], str]) -> None:
     readme = README.read_text()
-    assert masked(tour(readme)) == masked(section(readme, heading))
+    assert masked(tutorial(readme)) == masked(section(readme, heading))
 
 
 def test_a_command_begins_with_a_dollar() -> None:

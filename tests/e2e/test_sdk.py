@@ -1,6 +1,6 @@
-"""A producer at full speed and a follower at another node, while nodes die, hang and are restarted one by one.
+"""SDK failover test: a fast producer and a consumer run while nodes are killed, paused and restarted.
 
-``SDK_FAULTS=50`` is the number of faults of each kind; a few are enough to see that nothing is amiss.
+``SDK_FAULTS`` sets the number of faults of each kind (default 3; use 50 for a long run).
 """
 
 import asyncio
@@ -13,21 +13,21 @@ from pathlib import Path
 import pytest
 
 from durable_streams_client import Client, ProducerLimits
-from tests.e2e.three import readiness, start, three
+from tests.e2e.three_nodes import readiness, start, three
 from tests.support.server_process import LOOPBACK, Server, until
 
 pytestmark = pytest.mark.nightly(part="e2e")
 
 FAULTS = int(os.environ.get("SDK_FAULTS", "3"))
 CALM = 5_000
-"""Records that are sent between two faults."""
+"""The number of records sent between faults."""
 SILENT_S = 10.0
-"""Longer than an election takes, and than a connection lives without a sign of life."""
+"""Longer than an election and than the keepalive timeout of a connection."""
 
 
 def leader(servers: dict[str, Server]) -> Server:
     found: list[Server] = []
-    until(lambda: bool(found) or bool(found.extend(_leading(servers))), "nobody leads")
+    until(lambda: bool(found) or bool(found.extend(_leading(servers))), "no leader was elected")
     return found[0]
 
 
@@ -36,14 +36,14 @@ def _leading(servers: dict[str, Server]) -> list[Server]:
 
 
 def killed(servers: dict[str, Server]) -> None:
-    """The leader, which is started again."""
+    """Kill the leader and restart it."""
     one = leader(servers)
     one.kill()
     start(one)
 
 
 def silent(servers: dict[str, Server]) -> None:
-    """The leader, for ten seconds."""
+    """Suspend the leader for ten seconds."""
     one = leader(servers)
     assert one.process is not None
     os.kill(one.process.pid, signal.SIGSTOP)
@@ -52,14 +52,14 @@ def silent(servers: dict[str, Server]) -> None:
 
 
 def restarted(servers: dict[str, Server]) -> None:
-    """Each, one after the other."""
+    """Restart the nodes one at a time."""
     for one in servers.values():
         assert one.stop() == 0
         start(one)
 
 
 class Traffic:
-    """Numbers, from one client to the other."""
+    """A producer and a consumer of consecutive numbers, on separate clients."""
 
     def __init__(self, servers: dict[str, Server]) -> None:
         self._targets = [f"{LOOPBACK}:{each.ports['grpc']}" for each in servers.values()]
@@ -68,7 +68,7 @@ class Traffic:
         self._stop = False
 
     async def run(self, faults: Callable[[], None]) -> None:
-        """Until ``faults`` is done, and everything has arrived. Raises what producer or follower does."""
+        """Run until ``faults`` returns and all records have arrived. Producer and consumer errors propagate."""
         async with Client(self._targets) as one, Client(self._targets[::-1]) as other:
             stream = one.stream("numbers", content_type="text/plain")
             await stream.create()
@@ -87,7 +87,7 @@ class Traffic:
                 await producer.append(f"{self.sent}\n")
                 self.sent += 1
                 if self.sent % 1000 == 0:
-                    await asyncio.sleep(0.02)  # Some fifty thousand a second: others need the processors, too.
+                    await asyncio.sleep(0.02)  # Limit the rate to 50,000 records/s, to leave CPU for the nodes.
 
     async def _follow(self, client: Client) -> None:
         rest = b""
@@ -105,7 +105,7 @@ def test_each_record_is_there_once_and_in_order_and_nobody_sees_an_exception(
 
         def calm() -> None:
             goal = traffic.sent + CALM
-            until(lambda: traffic.sent >= goal, "nothing is sent any more")
+            until(lambda: traffic.sent >= goal, "the producer has stalled")
 
         def faults() -> None:
             for _ in range(FAULTS):
@@ -116,4 +116,4 @@ def test_each_record_is_there_once_and_in_order_and_nobody_sees_an_exception(
         asyncio.run(traffic.run(faults))
         assert traffic.got == list(range(traffic.sent))
         with capsys.disabled():
-            print(f"\n{fault.__name__} {FAULTS} times: {traffic.sent} records, each once and in order")
+            print(f"\n{fault.__name__} {FAULTS} times: {traffic.sent} records delivered exactly once and in order")

@@ -1,6 +1,6 @@
-"""Durable State: browsers' library and ours make the same of the same events, while leaders die and history goes.
+"""Durable State: the npm library and the SDK materialize the same rows despite leader failures and compaction.
 
-``STATE_EVENTS=100000`` is how many events there are; fewer are enough to see that nothing is amiss.
+``STATE_EVENTS`` sets the number of events (default 20,000; use 100,000 for a long run).
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from durable_streams_client import Client, Producer, ProducerLimits
 from durable_streams_client.state import Collection, Message, StateSchema, StreamDB
 from durable_streams_client.state.events import change
 from tests.e2e.test_sdk import killed
-from tests.e2e.three import NAMES, three
+from tests.e2e.three_nodes import NAMES, three
 from tests.support import npm
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Server
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.nightly(part="browser")
 EVENTS = int(os.environ.get("STATE_EVENTS", "20000"))
 SEED = int(os.environ.get("STATE_SEED", "1"))
 KEYS = 300
-LAST = "the-last"
+LAST = "last-txid"
 POLICY = """
 [prefixes."room"]
 compact-state = "50KiB"
@@ -52,7 +52,7 @@ class Room(StateSchema):
 
 
 def events(random: Random, count: int) -> Iterator[Message]:
-    """Of all kinds, and of a type that nobody knows. No ``reset``: with one, the official library gives up."""
+    """Yield random events, some of an unknown type. ``reset`` is omitted because the official library fails on it."""
     for _ in range(count):
         if random.random() < 0.01:
             yield {"headers": {"control": random.choice(("snapshot-start", "snapshot-end"))}}
@@ -64,7 +64,7 @@ def events(random: Random, count: int) -> Iterator[Message]:
 
 
 class Early(Server):
-    """It compacts what is a second old, not a minute."""
+    """A node that compacts events after one second instead of one minute."""
 
     def command(self) -> list[str]:
         python, _, _, *rest = super().command()
@@ -72,15 +72,15 @@ class Early(Server):
 
 
 class Browser:
-    """A process that has the official library."""
+    """A Node.js process that materializes a stream with the official library."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
 
     @classmethod
     async def begin(cls, url: str) -> "Browser":
-        """It is live when this returns."""
-        script = npm.packages() / "follow_state.mjs"
+        """Start the process and wait until it has caught up."""
+        script = npm.packages() / "state_reader.mjs"
         await asyncio.to_thread(shutil.copy, HERE / script.name, script)
         command = [*npm.commands()[0], str(script), url, LAST]
         process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, limit=1 << 24)
@@ -93,9 +93,9 @@ class Browser:
         return (await self._process.stdout.readline()).decode().rstrip("\n")
 
     async def rows(self) -> dict[str, Any]:
-        """Once it has all."""
+        """Wait until the process has seen the last transaction, and return its rows."""
         said = await self.line()
-        assert said, f"it gave up: {await self._process.wait()}"
+        assert said, f"the reader exited early with code {await self._process.wait()}"
         found: dict[str, Any] = json.loads(said)
         await self._process.wait()
         return found
@@ -110,7 +110,7 @@ async def write(producer: Producer, random: Random, count: int) -> None:
 
 
 def test_all_who_look_see_the_same(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    async def play(base: str, servers: Any) -> dict[str, Any]:
+    async def play(base: str, servers: dict[str, Server]) -> dict[str, Any]:
         targets = [f"{LOOPBACK}:{each.ports['grpc']}" for each in servers.values()]
         url, random = f"{base}/v1/stream/room", Random(SEED)
         async with Client(targets) as writer, Client(targets[::-1]) as reader:
@@ -126,7 +126,7 @@ def test_all_who_look_see_the_same(tmp_path: Path, capsys: pytest.CaptureFixture
                     writing = asyncio.create_task(write(producer, random, EVENTS // 6))
                     await asyncio.to_thread(killed, servers)
                     await writing
-                await producer.append(change("delete", "user", "nobody", headers={"txid": LAST}))
+                await producer.append(change("delete", "user", "missing", headers={"txid": LAST}))
                 await producer.flush()
                 await db.seen(LAST, timeout_s=60)
                 ours = {"user": dict(db[Room.users]), "note": dict(db[Room.notes])}
@@ -135,7 +135,7 @@ def test_all_who_look_see_the_same(tmp_path: Path, capsys: pytest.CaptureFixture
                     break
                 await asyncio.sleep(0.1)
             else:
-                pytest.fail("nothing was left out")
+                pytest.fail("the stream was not compacted")
             async with StreamDB(reader.stream("room"), Room) as late:
                 assert {"user": dict(late[Room.users]), "note": dict(late[Room.notes])} == ours
             theirs = await live.rows()
@@ -148,8 +148,8 @@ def test_all_who_look_see_the_same(tmp_path: Path, capsys: pytest.CaptureFixture
     (tmp_path / "config.toml").write_text(POLICY)
     nodes, more = {name: Early(tmp_path / name) for name in NAMES}, ("--config", str(tmp_path / "config.toml"))
     with three(tmp_path, nodes, more) as servers:
-        # The official client gives up for good when an answer is cut off in its middle, as by a node that is killed.
-        gateway = GatewayServer(tmp_path / "gateway", [f"{LOOPBACK}:{each.ports['grpc']}" for each in servers.values()])
+        # Read through a gateway, because the official client fails permanently if a killed node truncates a response.
+        gateway = GatewayServer(tmp_path / "gateway", [f"{LOOPBACK}:{node.ports['grpc']}" for node in servers.values()])
         gateway.start()
         try:
             rows = asyncio.run(play(gateway.url, servers))
@@ -158,4 +158,4 @@ def test_all_who_look_see_the_same(tmp_path: Path, capsys: pytest.CaptureFixture
     assert all(len(each) > KEYS // 2 for each in rows.values())
     with capsys.disabled():
         count = sum(map(len, rows.values()))
-        print(f"\nseed {SEED}: {EVENTS} events, two leaders killed: {count} rows, the same for all")
+        print(f"\nseed {SEED}: {EVENTS} events, two leaders killed, all readers agree on {count} rows")

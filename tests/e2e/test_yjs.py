@@ -1,7 +1,10 @@
-"""One document, ten people with browsers' library and two agents: nodes die, all leave and come back, and all agree.
+"""Yjs convergence tests: ten editors (official provider) and two agents share a document while nodes are killed.
 
-``YJS_SEEDS=50`` plays so many times in Node and in Chromium, each ``YJS_SECONDS`` long; with ``YJS_MERGES=1000`` a node
-merges so often that is killed all the time. One and a few are enough to see that nothing is amiss.
+The clients also disconnect and reconnect. For a long run, raise these variables:
+
+- ``YJS_SEEDS``: the number of runs in Node.js and in Chromium (default 1, long run 50).
+- ``YJS_SECONDS``: the duration of each run (default 15).
+- ``YJS_MERGES``: the number of compactions in the crash test (default 50, long run 1000).
 """
 
 import asyncio
@@ -25,8 +28,8 @@ from durable_streams_client._internal.lib0 import frame, split
 from durable_streams_client.yjs import YjsDocument, YjsProvider
 from tests.client.yjs.writers import Writer, seen
 from tests.cluster.features.yjs.harness import Merging
-from tests.e2e import browsing
-from tests.e2e.three import NAMES, start, three
+from tests.e2e import chromium
+from tests.e2e.three_nodes import NAMES, start, three
 from tests.support import npm
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Server, running
@@ -38,18 +41,18 @@ SECONDS = float(os.environ.get("YJS_SECONDS", "15"))
 MERGES = int(os.environ.get("YJS_MERGES", "50"))
 PEOPLE = 10
 WRITERS, LONG = 8, 5_000
-"""Of documents that are merged while the node dies, and how many letters each of these gets."""
+"""The number of concurrent writers in the crash test, and the length in characters that each document reaches."""
 CALM_S = 3.0
-"""Between a node's start and the death of the next one."""
-SCRIPT = Path(__file__).parent / "yjs_people.mjs"
+"""Delay between restarting one node and killing the next."""
+SCRIPT = Path(__file__).parent / "yjs_editors.mjs"
 LIMIT_S = 300.0
-"""After the time that they write for."""
+"""Time allowed for convergence after the editing period."""
 People = Callable[[dict[str, Any]], dict[str, Any]]
-"""Are told what ``yjs_people.mjs`` takes."""
+"""A function that runs ``yjs_editors.mjs`` with the given options and returns its result."""
 
 
 class Agent:
-    """Writes words, also while its gateway is away."""
+    """An SDK client that keeps appending words, even while its gateway is down."""
 
     def __init__(self, name: str, gateway: Server) -> None:
         self.name, self.url = name, gateway.url
@@ -64,13 +67,13 @@ class Agent:
                 self.written.append(f"{self.name}.{len(self.written)}")
                 words.append(self.written[-1])
                 await asyncio.sleep(random.uniform(0.01, 0.1))
-            mine.get("over", type=Map)[self.name] = True
+            mine.get("finished", type=Map)[self.name] = True
             await provider.synced()
 
 
 @contextlib.contextmanager
 def dying(servers: dict[str, Server], seed: int) -> Iterator[list[str]]:
-    """One node after the other is killed and started again; which."""
+    """Keep killing and restarting random nodes, and yield the list of killed nodes."""
     random, over, killed = Random(seed), threading.Event(), list[str]()
 
     def run() -> None:
@@ -90,7 +93,7 @@ def dying(servers: dict[str, Server], seed: int) -> Iterator[list[str]]:
 
 
 async def away(gateway: Server) -> None:
-    """Nobody reaches it, in the middle of the time."""
+    """Stop the gateway for the middle third of the run."""
     await asyncio.sleep(SECONDS / 3)
     await asyncio.to_thread(gateway.stop)
     await asyncio.sleep(SECONDS / 3)
@@ -98,14 +101,14 @@ async def away(gateway: Server) -> None:
 
 
 async def play(people: People, gateways: list[GatewayServer], seed: int, doc: str) -> int:
-    """All of them at once, and everybody comes to the same; how many words there are."""
+    """Run the editors and agents concurrently, assert that they converge, and return the number of words."""
     agents = [Agent(name, gateway) for name, gateway in zip(("Ada", "Grace"), gateways, strict=True)]
-    told = {"doc": doc, "people": PEOPLE, "agents": len(agents), "seconds": SECONDS, "seed": seed}
+    told = {"doc": doc, "editorCount": PEOPLE, "agentCount": len(agents), "seconds": SECONDS, "seed": seed}
     result, *_ = await asyncio.gather(
-        asyncio.to_thread(people, told), *(each.work(doc) for each in agents), away(gateways[1])
+        asyncio.to_thread(people, told), *(agent.work(doc) for agent in agents), away(gateways[1])
     )
     lacking = [sorted(set(result["written"]) - set(json.loads(view)[1]))[:9] for view in result["views"]]
-    assert len(result["views"]) == 1, f"what each of them lacks, at first: {lacking}; {result['errors'][:9]}"
+    assert len(result["views"]) == 1, f"views diverged; first missing words: {lacking}; {result['errors'][:9]}"
     text, words, last = json.loads(result["views"][0])
     written = [*result["written"], *(word for agent in agents for word in agent.written)]
     assert sorted(words) == sorted(written), result["errors"][:9]
@@ -118,7 +121,10 @@ async def play(people: People, gateways: list[GatewayServer], seed: int, doc: st
 
 @contextlib.contextmanager
 def cluster(folder: Path, *more: str) -> Iterator[tuple[dict[str, Server], list[GatewayServer]]]:
-    """Three nodes that merge early. The official client gives up when a response is cut off, as by a node that dies."""
+    """Start three nodes with a low compaction threshold, and two gateways.
+
+    The gateways are needed because the official client fails permanently if a killed node truncates a response.
+    """
     with three(folder, {name: Merging(folder / name) for name in NAMES}) as servers, contextlib.ExitStack() as stack:
         targets = [f"{LOOPBACK}:{each.ports['grpc']}" for each in servers.values()]
         gateways = [GatewayServer(folder / name, targets, more) for name in ("gateway", "other gateway")]
@@ -128,12 +134,12 @@ def cluster(folder: Path, *more: str) -> Iterator[tuple[dict[str, Server], list[
 
 
 def play_all(people: People, servers: dict[str, Server], gateways: list[GatewayServer], where: str) -> None:
-    """One seed after the other, each with a document of its own."""
+    """Run each seed on its own document."""
     for seed in SEEDS:
         with dying(servers, seed) as killed:
             words = asyncio.run(play(people, gateways, seed, f"{where}-{seed}"))
         merges = sum(each.process.errors.count("compacted document") for each in servers.values() if each.process)
-        print(f"{where}, seed {seed}: {words} words of 12; killed: {' '.join(killed)}; merged so far: {merges}")
+        print(f"{where}, seed {seed}: {words} words from 12 clients; killed: {' '.join(killed)}; compactions: {merges}")
 
 
 def test_in_node(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -149,25 +155,25 @@ def test_in_node(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_in_a_browser(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    reports: browsing.Reports = queue.SimpleQueue()
-    # A browser has six connections to a host at most, and each of them takes two. When one leaves, the official client
-    # may open another one, to which nobody listens: the server has to end it before there is room for anything else.
+    reports: chromium.Reports = queue.SimpleQueue()
+    # A browser opens at most six connections per host, and each editor uses two. On disconnect, the official client may
+    # leak another one, which blocks further requests until the server closes it.
     brief = cluster(tmp_path, "--sse-lifetime", "5s")
-    with brief as (servers, gateways), browsing.pages(reports) as pages, capsys.disabled():
-        urls = [f"http://*.people.test:{gateways[0].ports['http']}/v1/yjs/test"]
+    with brief as (servers, gateways), chromium.pages(reports) as pages, capsys.disabled():
+        urls = [f"http://*.editors.test:{gateways[0].ports['http']}/v1/yjs/test"]
 
         def people(told: dict[str, Any]) -> dict[str, Any]:
             page = f"{pages}/yjs.html#{quote(json.dumps(told | {'urls': urls}))}"
-            with browsing.browser(page, tmp_path, f"--host-resolver-rules=MAP *.people.test {LOOPBACK}"):
+            with chromium.browser(page, tmp_path, f"--host-resolver-rules=MAP *.editors.test {LOOPBACK}"):
                 return reports.get(timeout=SECONDS + LIMIT_S)
 
         play_all(people, servers, gateways, "browser")
 
 
 def test_killed_while_it_merges(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Many short documents are merged all the time, and the node dies all the time: what was acknowledged is there.
+    """Acknowledged updates survive when the node is killed repeatedly during compactions.
 
-    Short: the more there is, the more has to come until they are merged again.
+    The documents are short because the amount of new data that triggers a compaction grows with the document's size.
     """
     random, over, server = Random(1), threading.Event(), Merging(tmp_path)
     written: dict[str, Writer] = {}
@@ -187,7 +193,7 @@ def test_killed_while_it_merges(tmp_path: Path, capsys: pytest.CaptureFixture[st
                     del writer.text[50:150]
                 body, updates[:] = b"".join(map(frame, updates)), []
                 while not stored(client, url, body):
-                    time.sleep(0.02)  # A client's pause: the server is dead, or starting.
+                    time.sleep(0.02)  # Back off while the server is down or starting.
 
     def merges() -> int:
         return (tmp_path / "stderr.log").read_text(errors="replace").count("compacted document")
@@ -199,7 +205,7 @@ def test_killed_while_it_merges(tmp_path: Path, capsys: pytest.CaptureFixture[st
         for thread in threads:
             thread.start()
         while merges() < MERGES and all(thread.is_alive() for thread in threads):
-            time.sleep(random.uniform(0.2, 3.0))  # It dies at any moment.
+            time.sleep(random.uniform(0.2, 3.0))  # Kill the server at a random time.
             server.kill()
             server.start()
             killed += 1
@@ -213,11 +219,11 @@ def test_killed_while_it_merges(tmp_path: Path, capsys: pytest.CaptureFixture[st
         assert seen(reader.doc) == seen(writer.doc)
     assert server.stop() == 0
     with capsys.disabled():
-        print(f"\n{merges()} merges, killed {killed} times")
+        print(f"\n{merges()} compactions, killed {killed} times")
 
 
 def stored(client: httpx.Client, url: str, body: bytes) -> bool:
-    """Whether it is known that it is."""
+    """Send an update and return whether it was acknowledged. Create the document if it does not exist."""
     try:
         answer = client.post(url, content=body)
         if answer.status_code == 404:

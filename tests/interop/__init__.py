@@ -1,1 +1,1 @@
-"""The official clients, unmodified, against our server; and our SDK against the official one."""
+"""Interoperability tests: the unmodified official clients against our server, and our SDK against theirs."""

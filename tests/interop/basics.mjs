@@ -1,4 +1,5 @@
-// node basics.mjs BASE: creates, appends, reads in each form, HEAD, closes, deletes.
+// Usage: node basics.mjs BASE_URL
+// Tests create, append, every form of read, HEAD, close and delete.
 import assert from "node:assert/strict"
 import { DurableStream, FetchError, StreamClosedError, stream } from "@durable-streams/client"
 
@@ -7,7 +8,7 @@ const backoffOptions = { maxRetries: 0 }
 const url = (name) => `${base}/v1/stream/npm-basics/${name}`
 const start = `-1`
 
-// JSON: every value as it was sent, an array inside an array too, and half an emoji.
+// JSON values round-trip unchanged, including a nested array and a lone surrogate.
 const values = [{ n: 1 }, [1, [2]], `text`, 3.5, null, true, `\ud83d`]
 const json = await DurableStream.create({ url: url(`json`), contentType: `application/json`, batching: false })
 for (const value of values) await json.append(JSON.stringify(value))
@@ -16,13 +17,13 @@ assert.deepEqual(await read.json(), values)
 assert.equal(read.upToDate, true)
 assert.equal(read.streamClosed, false)
 
-// Reading on from the offset kept gives only what is new.
+// Resuming from a saved offset returns only new data.
 await json.append(JSON.stringify({ n: 2 }))
 const rest = await json.stream({ offset: read.offset, live: false })
 assert.deepEqual(await rest.json(), [{ n: 2 }])
 assert.ok(rest.offset > read.offset)
 
-// Appends not awaited one by one travel together, and keep their order.
+// Concurrent appends are batched and keep their order.
 const batched = await DurableStream.create({ url: url(`batched`), contentType: `application/json` })
 await Promise.all(Array.from({ length: 500 }, (_, n) => batched.append(JSON.stringify(n))))
 assert.deepEqual(await (await batched.stream({ offset: start, live: false })).json(), Array.from({ length: 500 }, (_, n) => n))
@@ -31,24 +32,24 @@ assert.deepEqual(await (await batched.stream({ offset: start, live: false })).js
 const text = await DurableStream.create({ url: url(`text`), contentType: `text/plain`, body: `first, ` })
 await text.append(`zwölf ☂`)
 assert.equal(await (await text.stream({ offset: start, live: false })).text(), `first, zwölf ☂`)
-const every = Uint8Array.from({ length: 256 }, (_, n) => n)
+const allBytes = Uint8Array.from({ length: 256 }, (_, n) => n)
 const bytes = await DurableStream.create({ url: url(`bytes`) })
-await bytes.append(every)
-await bytes.append(every)
-assert.deepEqual(await (await bytes.stream({ offset: start, live: false })).body(), new Uint8Array([...every, ...every]))
+await bytes.append(allBytes)
+await bytes.append(allBytes)
+assert.deepEqual(await (await bytes.stream({ offset: start, live: false })).body(), new Uint8Array([...allBytes, ...allBytes]))
 
-// HEAD, create again, connect.
+// HEAD, idempotent create, and connect.
 const head = await json.head()
 assert.deepEqual([head.exists, head.contentType, head.offset, head.streamClosed], [true, `application/json`, rest.offset, false])
 await DurableStream.create({ url: url(`json`), contentType: `application/json` })
 await assert.rejects(DurableStream.create({ url: url(`json`), contentType: `text/plain` }), (error) => error.status === 409)
 assert.equal((await DurableStream.connect({ url: url(`text`) })).contentType, `text/plain`)
 
-// Stream-Seq: refused unless it grows.
+// An append is rejected unless its Stream-Seq increases.
 await text.append(`!`, { seq: `b` })
 await assert.rejects(text.append(`?`, { seq: `a` }), (error) => error.status === 409)
 
-// Close with a last message, close again, append to what is closed.
+// Close with a final message, close again, then append to the closed stream.
 const { finalOffset } = await json.close({ body: JSON.stringify(`last`) })
 assert.equal((await json.close()).finalOffset, finalOffset)
 const ended = await json.stream({ offset: rest.offset, live: false })
@@ -57,7 +58,7 @@ assert.equal(ended.streamClosed, true)
 assert.equal((await json.head()).streamClosed, true)
 await assert.rejects(json.append(`1`), (error) => error instanceof StreamClosedError || error.status === 409)
 
-// Delete. Errors of every kind are thrown once, at once.
+// Delete. Errors are thrown immediately, without retries.
 await text.delete()
 assert.equal((await DurableStream.head({ url: url(`text`) })).exists, false)
 await assert.rejects(stream({ url: url(`text`), offset: start, live: false, backoffOptions }), (error) => error.status === 404)

@@ -1,4 +1,4 @@
-"""What the official clients are tried on."""
+"""Server fixtures for the tests of the official clients."""
 
 import contextlib
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from tests.support.load_balancer import spread
 from tests.support.server_process import running_server
 
 
-@pytest.fixture(scope="module", params=["one node", "three nodes, each request to another"])
+@pytest.fixture(scope="module", params=["one node", "three nodes, round robin"])
 def base_url(request: pytest.FixtureRequest) -> Iterator[str]:
     with contextlib.ExitStack() as stack:
         if request.param == "one node":

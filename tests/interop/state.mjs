@@ -1,4 +1,5 @@
-// node state.mjs BASE: a live database out of a stream, by @durable-streams/state and TanStack DB.
+// Usage: node state.mjs BASE_URL
+// Materializes a stream into a live database with @durable-streams/state and TanStack DB.
 
 import assert from "node:assert/strict"
 import { setTimeout as sleep } from "node:timers/promises"
@@ -17,9 +18,9 @@ const stream = await DurableStream.create({ url, contentType: "application/json"
 const write = (event) => stream.append(JSON.stringify(event))
 const rows = (db, name = "users") => Object.fromEntries([...db.collections[name].entries()].map(([key, row]) => [key, row.team]))
 
-async function until(holds, what) {
-  for (let left = 500; !(await holds()); left -= 1) {
-    assert.ok(left, `never: ${what}`)
+async function until(predicate, description) {
+  for (let attempts = 500; !(await predicate()); attempts -= 1) {
+    assert.ok(attempts, `timed out waiting until ${description}`)
     await sleep(20)
   }
 }
@@ -34,24 +35,24 @@ const db = createStreamDB({
   stream,
   state,
   onEvent: (event) => events.push(event),
-  actions: ({ db: own, stream: it }) => ({
+  actions: ({ db: actionDb, stream: actionStream }) => ({
     join: {
-      onMutate: ({ id, team }) => own.collections.users.insert({ id, team }),
+      onMutate: ({ id, team }) => actionDb.collections.users.insert({ id, team }),
       mutationFn: async ({ id, team, fails }) => {
-        if (fails) throw new Error("no")
+        if (fails) throw new Error("injected failure")
         const txid = crypto.randomUUID()
-        await it.append(JSON.stringify(state.users.insert({ value: { id, team }, headers: { txid } })))
-        await own.utils.awaitTxId(txid)
+        await actionStream.append(JSON.stringify(state.users.insert({ value: { id, team }, headers: { txid } })))
+        await actionDb.utils.awaitTxId(txid)
       },
     },
   }),
 })
 await db.preload()
 assert.deepEqual(rows(db), { ann: "red" })
-assert.ok(events.every((event) => /^\d{16}_\d{16}$/.test(event.headers.offset)), "each event says where it is")
+assert.ok(events.every((event) => /^\d{16}_\d{16}$/.test(event.headers.offset)), "every event must have an offset header")
 await db.utils.awaitTxId(before)
 
-// What comes: changed, made by an upsert, gone.
+// Live updates and upserts are applied.
 const txid = crypto.randomUUID()
 await write(state.users.update({ value: { id: "ann", team: "blue" } }))
 await write(state.users.upsert({ value: { id: "eve", team: "blue" } }))
@@ -65,22 +66,22 @@ const blue = createLiveQueryCollection((query) =>
 await blue.preload()
 assert.equal(blue.size, 2)
 
-// Shown at once, and taken back where it fails.
+// An optimistic write is visible immediately and is rolled back if it fails.
 const joining = db.actions.join({ id: "kim", team: "blue" })
 assert.equal(rows(db).kim, "blue")
 await joining.isPersisted.promise
-await until(() => blue.size === 3, "the live query has who joined")
+await until(() => blue.size === 3, "the live query includes the new user")
 const failing = db.actions.join({ id: "tom", team: "blue", fails: true })
 assert.equal(rows(db).tom, "blue")
 await assert.rejects(failing.isPersisted.promise)
 assert.equal(rows(db).tom, undefined)
 
-// Somebody who comes later has the same.
+// A client that connects later sees the same rows.
 const other = createStreamDB({ streamOptions: { url, contentType: "application/json" }, state })
 await other.preload()
 assert.deepEqual(rows(other), { ann: "blue", eve: "blue", kim: "blue" })
 await write(state.users.delete({ key: "eve", oldValue: { id: "eve" } }))
-await until(() => rows(db).eve === undefined && rows(other).eve === undefined, "both see who left")
+await until(() => rows(db).eve === undefined && rows(other).eve === undefined, "both clients see the deletion")
 
 db.close()
 other.close()

@@ -1,4 +1,4 @@
-"""npm @durable-streams/client: one script per subject, run by Node."""
+"""Tests of the npm package @durable-streams/client, with one Node.js script per topic."""
 
 from pathlib import Path
 

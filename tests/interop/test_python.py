@@ -1,6 +1,7 @@
-"""PyPI durable-streams 0.1.0: everything it can do, against our server.
+"""Tests of every feature of the PyPI package durable-streams 0.1.0 against our server.
 
-It has no producer and no close, its SSE iterator ends with the connection, and it asks a closed stream again at once.
+That client has no producer and cannot close a stream. Its SSE iterator ends with the connection, and it polls a closed
+stream again without delay.
 """
 
 import contextlib
@@ -30,11 +31,13 @@ def url(base_url: str, request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def create(url: str) -> Iterator[Callable[..., official.DurableStream]]:
     with contextlib.ExitStack() as stack:
-        yield lambda kind, **more: stack.enter_context(official.DurableStream.create(url, content_type=kind, **more))
+        yield lambda kind, **options: stack.enter_context(
+            official.DurableStream.create(url, content_type=kind, **options)
+        )
 
 
 class Tail:
-    """Reads in a thread, as a program that follows a stream does; each item is awaited by whoever wrote it."""
+    """A thread that tails a stream. The writer can wait for the items to arrive."""
 
     def __init__(self, items: Iterable[Any]) -> None:
         self.items: list[Any] = []
@@ -60,11 +63,11 @@ class Tail:
             if not self._changed.wait_for(lambda: enough(self.items) or self.ended.done(), LIMIT) or not enough(
                 self.items
             ):
-                raise AssertionError(f"the tail has {self.items!r}, ended {self.ended!r}")
+                raise AssertionError(f"expected more items; received {self.items!r}, reader state {self.ended!r}")
 
 
 def close(url: str, body: bytes = b"", kind: str = JSON) -> None:
-    """The close that this client lacks."""
+    """Close a stream with a raw request, because the client cannot."""
     headers = {"stream-closed": "true"} | ({"content-type": kind} if body else {})
     httpx.post(url, headers=headers, content=body).raise_for_status()
 
@@ -143,9 +146,9 @@ def test_tail_by_long_poll(create: Callable[..., official.DurableStream], url: s
         items = {JSON: read.iter_json, TEXT: read.iter_text, BYTES: read.__iter__}[kind]()
         tail = Tail(_ended_by(items, sent[-1]))
         for position, item in enumerate(sent[1:], 1):
-            tail.wait(lambda got, position=position: _same(got, sent[:position]))
+            tail.wait(lambda received, position=position: _same(received, sent[:position]))
             handle.append(item)
-        tail.wait(lambda got: _same(got, sent))
+        tail.wait(lambda received: _same(received, sent))
         tail.ended.result(LIMIT)
 
 
@@ -157,18 +160,18 @@ def test_tail_by_sse(create: Callable[..., official.DurableStream], url: str, ki
     with official.stream(url, offset="-1", live="sse") as read:
         tail = Tail(read.iter_json() if kind == JSON else read.iter_text())
         for position, item in enumerate(sent[1:], 1):
-            tail.wait(lambda got, position=position: _same(got, sent[:position]))
+            tail.wait(lambda received, position=position: _same(received, sent[:position]))
             handle.append(item)
-        tail.wait(lambda got: _same(got, sent))
-        # The server ends the connection of a closed stream, and with it ends this client's iterator.
+        tail.wait(lambda received: _same(received, sent))
+        # The server ends the response when the stream is closed, which ends the client's iterator.
         close(url, b'"end"' if kind == JSON else b"end", kind)
-        tail.wait(lambda got: _same(got, [*sent, "end"]))
+        tail.wait(lambda received: _same(received, [*sent, "end"]))
         tail.ended.result(LIMIT)
         assert read.offset == handle.head().offset
 
 
 class StopPollingError(Exception):
-    """Breaks off a client that would go on for ever."""
+    """An exception that interrupts a client that would poll forever."""
 
 
 def test_a_closed_stream_paces_a_client_that_asks_again(
@@ -190,7 +193,7 @@ def test_a_closed_stream_paces_a_client_that_asks_again(
         with pytest.raises(StopPollingError):
             next(items)
     closed = [status for _, status in answers if status == 204]
-    print(f"{len(closed)} answers to a closed stream in {answers[-1][0] - answers[0][0]:.1f} s")
+    print(f"{len(closed)} responses from a closed stream in {answers[-1][0] - answers[0][0]:.1f} s")
     assert 0 < len(closed) < 50
 
 
@@ -202,7 +205,7 @@ def _ended_by(items: Iterable[Any], last: Any) -> Iterator[Any]:
 
 
 def _same(got: list[Any], sent: list[Any]) -> bool:
-    """Text and bytes may arrive in other pieces than they were sent in."""
+    """Compare received and sent data. Text and bytes may be chunked differently."""
     if sent and isinstance(sent[0], str | bytes):
         return sent[0][:0].join(got) == sent[0][:0].join(sent)
     return got == sent

@@ -1,4 +1,4 @@
-"""Our SDK over HTTP, against the npm reference server: it has no codes of ours, and streams wherever one likes."""
+"""Tests of our SDK over HTTP against the npm reference server, which has no error codes and no fixed path prefix."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator

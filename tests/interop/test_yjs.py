@@ -1,6 +1,6 @@
-"""Documents of Yjs as browsers write and read them: merging changes nothing, and what is let in can be read.
+"""Tests of update merging and validation against documents that the JavaScript Yjs library generates.
 
-``YJS_DOCUMENTS=5000`` is how many there are, ``YJS_SEED`` which.
+``YJS_DOCUMENTS`` sets the number of documents (default 60; use 5000 for a long run), and ``YJS_SEED`` the seed.
 """
 
 import json
@@ -41,7 +41,7 @@ def test_merging_changes_nothing(tmp_path: Path) -> None:
         for each in updates:
             check(each)
         merged, rest = list[bytes](), updates
-        while rest:  # As a document that is merged now and then.
+        while rest:  # Merge incrementally, as periodic compaction does.
             size = random.randrange(1, 100)
             merged, rest = merge([*merged, *rest[:size]], random.choice((100, 10_000))), rest[size:]
         sizes = [sizes[0] + sum(map(len, updates)), sizes[1] + sum(map(len, merged))]

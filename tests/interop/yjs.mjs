@@ -1,14 +1,16 @@
-// Documents as browsers write them. yjs.mjs write FILE SEED COUNT: makes them; yjs.mjs merged FILE: whoever reads what
-// they were merged to sees the same, also once somebody comes back who was away; yjs.mjs read FILE: which can be read.
+// Generates and checks Yjs documents with the JavaScript library.
+//   node yjs.mjs write FILE SEED COUNT  Generate random documents.
+//   node yjs.mjs merged FILE            Check that merging preserves the content, even after an offline client's edits.
+//   node yjs.mjs read FILE              Print each update that Yjs cannot decode.
 import fs from "node:fs"
 import * as Y from "yjs"
 
-const [what, file, seed, count] = process.argv.slice(2)
+const [command, file, seed, count] = process.argv.slice(2)
 let state = Number(seed)
-const random = (below) => Math.floor(((state = (state * 1103515245 + 12345) % 2147483648) / 2147483648) * below)
-const pick = (...some) => some[random(some.length)]
+const random = (limit) => Math.floor(((state = (state * 1103515245 + 12345) % 2147483648) / 2147483648) * limit)
+const pick = (...choices) => choices[random(choices.length)]
 const bytes = (text) => Buffer.from(text, "base64")
-const coded = (update) => Buffer.from(update).toString("base64")
+const toBase64 = (update) => Buffer.from(update).toString("base64")
 
 const value = () => pick(random(1000), -1.5, null, true, "é😀", undefined, [1, { a: [] }], { b: new Uint8Array([1, 2]) }, 2n ** 40n)
 
@@ -18,7 +20,7 @@ function change(doc) {
   const size = Math.min(1 + random(5), text.length - at)
   switch (random(12)) {
     case 0: case 1: case 2: text.insert(at, pick("abc", "d", "é日", "😀", "x😀y")); break
-    case 3: case 4: if (size > 0) text.delete(at, size); break // Perhaps half an emoji: so do editors that compare texts.
+    case 3: case 4: if (size > 0) text.delete(at, size); break // May split a surrogate pair, as diff-based editors do.
     case 5: if (size > 0) text.format(at, size, { bold: pick(true, null), link: pick({ to: "x" }, null) }); break
     case 6: text.insertEmbed(at, { image: "x" }); break
     case 7: map.set(`key${random(3)}`, value()); break
@@ -34,59 +36,59 @@ function change(doc) {
   }
 }
 
-function written(number) {
+function generateDocument(number) {
   const updates = []
-  const people = [1, 2, 3].map((client) => {
+  const editors = [1, 2, 3].map((client) => {
     const doc = new Y.Doc()
     doc.clientID = number * 10 + client
-    doc.on("update", (update, origin) => origin === "heard" || updates.push(update))
-    return { doc, heard: 0 }
+    doc.on("update", (update, origin) => origin === "remote" || updates.push(update))
+    return { doc, applied: 0 }
   })
   for (let step = 0; step < 150; step++) {
-    const person = people[random(3)]
-    if (random(3)) person.doc.transact(() => change(person.doc))
-    else while (person.heard < updates.length) Y.applyUpdate(person.doc, updates[person.heard++], "heard")
+    const editor = editors[random(3)]
+    if (random(3)) editor.doc.transact(() => change(editor.doc))
+    else while (editor.applied < updates.length) Y.applyUpdate(editor.doc, updates[editor.applied++], "remote")
   }
-  const away = new Y.Doc()
-  away.clientID = number * 10 + 9
-  for (const each of updates.slice(0, updates.length / 2)) Y.applyUpdate(away, each)
-  const before = Y.encodeStateVector(away)
-  for (let step = 0; step < 10; step++) away.transact(() => change(away))
+  const offline = new Y.Doc()
+  offline.clientID = number * 10 + 9
+  for (const update of updates.slice(0, updates.length / 2)) Y.applyUpdate(offline, update)
+  const before = Y.encodeStateVector(offline)
+  for (let step = 0; step < 10; step++) offline.transact(() => change(offline))
   if (random(2)) for (let moved = 0; moved < 5; moved++) {
     const [late] = updates.splice(random(updates.length), 1)
     updates.splice(random(updates.length), 0, late)
   }
-  return { updates: updates.map(coded), back: coded(Y.encodeStateAsUpdate(away, before)) }
+  return { updates: updates.map(toBase64), offlineUpdate: toBase64(Y.encodeStateAsUpdate(offline, before)) }
 }
 
-function seen(...updates) {
+function render(...updates) {
   const doc = new Y.Doc()
-  doc.getText("text") // As an editor does before it hears anything: from then on, Yjs tidies up.
-  for (const each of updates) Y.applyUpdate(doc, bytes(each))
-  const shown = [doc.getText("text").toDelta(), doc.getMap("map").toJSON(), doc.getArray("list").toJSON(), doc.getXmlFragment("xml").toString()]
-  const plain = (key, value) =>
+  doc.getText("text") // Editors do this before the first update. It enables Yjs's cleanup of redundant formatting.
+  for (const update of updates) Y.applyUpdate(doc, bytes(update))
+  const content = [doc.getText("text").toDelta(), doc.getMap("map").toJSON(), doc.getArray("list").toJSON(), doc.getXmlFragment("xml").toString()]
+  const replacer = (key, value) =>
     typeof value === "bigint" ? `${value}n` : value instanceof Y.Doc ? value.guid : value === undefined ? "undefined"
       : value && Object.getPrototypeOf(value) === Object.prototype ? Object.fromEntries(Object.entries(value).sort()) : value
-  return JSON.stringify(shown, plain)
+  return JSON.stringify(content, replacer)
 }
 
-const found = what === "write" ? null : JSON.parse(fs.readFileSync(file))
-if (what === "write") fs.writeFileSync(file, JSON.stringify(Array.from({ length: Number(count) }, (_, number) => written(number))))
-if (what === "merged")
-  for (const [number, { updates, back, merged }] of found.entries()) {
-    // As Yjs merges them: what is tidied up behind each of the updates depends on their order.
-    const whole = coded(Y.mergeUpdates(updates.map(bytes)))
-    for (const more of [[], [back]]) {
-      const [wanted, got] = [seen(whole, ...more), seen(...merged, ...more)]
-      if (wanted !== got) throw new Error(`document ${number} is\n${got}\nand was\n${wanted}`)
+const input = command === "write" ? null : JSON.parse(fs.readFileSync(file))
+if (command === "write") fs.writeFileSync(file, JSON.stringify(Array.from({ length: Number(count) }, (_, number) => generateDocument(number))))
+if (command === "merged")
+  for (const [number, { updates, offlineUpdate, merged }] of input.entries()) {
+    // Compare with Yjs's own merge, because the cleanup after each separate update depends on their order.
+    const reference = toBase64(Y.mergeUpdates(updates.map(bytes)))
+    for (const extra of [[], [offlineUpdate]]) {
+      const [expected, actual] = [render(reference, ...extra), render(...merged, ...extra)]
+      if (expected !== actual) throw new Error(`document ${number} differs after merging:\n${actual}\nbefore merging:\n${expected}`)
     }
   }
-if (what === "read")
-  for (const each of found) {
+if (command === "read")
+  for (const update of input) {
     try {
-      Y.applyUpdate(new Y.Doc(), bytes(each))
+      Y.applyUpdate(new Y.Doc(), bytes(update))
     } catch (error) {
-      console.log(`${Buffer.from(bytes(each)).toString("hex")}: ${error.message}`)
+      console.log(`${Buffer.from(bytes(update)).toString("hex")}: ${error.message}`)
     }
   }
 console.log("ok")

@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from tests.cluster.cli.test_admin import admin
-from tests.e2e.three import readiness, start, three
+from tests.e2e.three_nodes import readiness, start, three
 from tests.support.server_process import LOOPBACK, Server, until
 
 pytestmark = pytest.mark.integration

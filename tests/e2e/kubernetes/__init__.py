@@ -1,5 +1,8 @@
-"""What the chart renders, started: Kubernetes in miniature, in network namespaces on one bridge.
+"""A Kubernetes emulator that runs the rendered Helm chart in network namespaces on one bridge.
 
-``pods`` reads rendered objects (pure), ``image`` builds the image and gives its files, ``runtime`` runs a pod of it,
-``cluster`` does what the controllers do: probes, endpoints of services, rollouts. ``load`` writes and reads meanwhile.
+- ``pods`` converts rendered objects to pod descriptions, without I/O.
+- ``image`` builds the container image and mounts its file system.
+- ``runtime`` runs a pod from the image.
+- ``cluster`` emulates the kubelet and the controllers: probes, Service endpoints and rollouts.
+- ``load`` generates client traffic and verifies it.
 """

@@ -1,7 +1,8 @@
-"""Kubernetes in miniature: pods get addresses, probes decide what a Service reaches, and rollouts go one by one.
+"""An emulated Kubernetes control plane: pod addresses, probes, Service endpoints and rolling updates.
 
-As in Kubernetes, a pod that is started again has another address: names follow it, and nobody is at the old one. What a
-Service reaches is rewritten in each namespace a moment after it changed, as by kube-proxy.
+As in Kubernetes, a recreated pod gets a new IP address. Its DNS name resolves to the new address, and the old one
+becomes unreachable. Like kube-proxy, the emulator updates the Service rules in each network namespace shortly after the
+endpoints change.
 """
 
 import asyncio
@@ -21,19 +22,19 @@ from tests.e2e.kubernetes.runtime import Running
 from tests.robustness.chaos.network import Network
 
 ADDRESSES = 28
-"""One for each pod that is ever started."""
+"""Size of the address pool. Every pod start uses a new address."""
 PROXY_S = 1.0
-"""From a pod's end being asked for until no Service sends anything new there."""
+"""Delay between the request to terminate a pod and its removal from the Service endpoints."""
 LIMIT_S = 90.0
-"""More than anything here takes; a wait for longer says that something is wrong."""
+"""Upper bound for any wait. Exceeding it indicates a failure."""
 DOMAIN = "cluster.local"
 ROUTE = ("ip", "route", "add", "10.96.0.0/16", "dev", "eth0")
-"""Addresses of Services are nobody's: what goes there is sent on before it leaves."""
+"""Route for cluster IPs. No interface has such an address; DNAT rewrites it before the packet leaves the namespace."""
 
 
 @dataclass
 class Place:
-    """A pod that was started, and what its probes said."""
+    """A started pod and its probe state."""
 
     container: Running
     number: int
@@ -44,14 +45,14 @@ class Place:
 
 
 class Kubernetes:
-    """One namespace of one cluster."""
+    """An emulated cluster with a single Kubernetes namespace."""
 
     def __init__(self, root: Path, folder: Path, namespace: str = "ns") -> None:
-        """``root``: files of the image; ``folder``: for everything that is written."""
+        """Create a cluster that runs pods from the image mounted at ``root`` and writes only to ``directory``."""
         self.objects: Sequence[Object] = ()
         self.places: dict[str, Place] = {}
         self.restarts: list[str] = []
-        """Pods that the kubelet would have started again: they ended by themselves, or liveness failed."""
+        """Pods that the kubelet would have restarted because they exited or failed a startup or liveness probe."""
         self._root, self._folder, self._namespace = root, folder, namespace
         self._volumes = folder / "volumes"
         self._volumes.mkdir(parents=True)
@@ -59,7 +60,7 @@ class Kubernetes:
         self._free = iter(range(ADDRESSES))
         self._runs = itertools.count()
         self._outside: list[int] = []
-        """Namespaces of clients."""
+        """Indexes of the network namespaces in which clients run."""
         self._proxied: dict[int, str] = {}
         self._proxying = asyncio.Lock()
 
@@ -78,7 +79,7 @@ class Kubernetes:
         finally:
             await asyncio.to_thread(self._network.remove)
 
-    # ------------------------------------------------------------------------------------------------- what there is
+    # --- Rendered objects
 
     def workload(self, component: str) -> Object:
         (found,) = (
@@ -90,13 +91,13 @@ class Kubernetes:
         return found
 
     def names(self, component: str) -> list[str]:
-        """Of the pods that there should be."""
+        """Return the names of the component's desired pods."""
         workload = self.workload(component)
         return [f"{workload['metadata']['name']}-{number}" for number in range(workload["spec"]["replicas"])]
 
     @property
     def services(self) -> dict[str, str]:
-        """Address of each Service that has one."""
+        """The cluster IP of each Service that is not headless."""
         named = [each for each in self.objects if each["kind"] == "Service" and each["spec"].get("clusterIP") != "None"]
         return {each["metadata"]["name"]: f"10.96.0.{10 + number}" for number, each in enumerate(named)}
 
@@ -104,10 +105,10 @@ class Kubernetes:
         (template,) = self.workload("node")["spec"]["volumeClaimTemplates"]
         return self._volumes / f"{template['metadata']['name']}-{pod}"
 
-    # ------------------------------------------------------------------------------------------------- starts and ends
+    # --- Pod lifecycle
 
     async def start(self, component: str, *names: str) -> None:
-        """All at once, or one when the one before is ready, as the workload says."""
+        """Start pods in parallel, or each after its predecessor is ready, as the workload's policy specifies."""
         workload, env = self.workload(component), service_links(self.objects, self.services)
         pods = [of_workload(self.objects, workload, name, env) for name in names]
         if workload["kind"] == "StatefulSet" and workload["spec"].get("podManagementPolicy") != "Parallel":
@@ -132,7 +133,7 @@ class Kubernetes:
         return place
 
     async def outside(self) -> Sequence[str]:
-        """Words that run a client's program in a pod's place, where Services are reached by their addresses."""
+        """Create a client network namespace that can reach cluster IPs, and return the command prefix to enter it."""
         number = next(self._free)
         await _run(*self._network.prefix(number), *ROUTE)
         self._outside.append(number)
@@ -140,7 +141,7 @@ class Kubernetes:
         return self._network.prefix(number)
 
     async def run_test(self, template: Object) -> tuple[int, str]:
-        """Run a pod to its end, as ``helm test`` does; its exit code and what it said."""
+        """Run a pod to completion, as ``helm test`` does, and return its exit code and output."""
         pod = of_template(self.objects, template["spec"], template["metadata"]["name"], {}, {})
         place = await self.run(pod)
         async with asyncio.timeout(LIMIT_S):
@@ -149,17 +150,17 @@ class Kubernetes:
         return code, place.container.log.read_text()
 
     async def stop(self, name: str) -> None:
-        """End a pod within its grace period, with exit code 0."""
+        """Terminate a pod and assert that it exits with code 0 within its grace period."""
         place = self.places[name]
         place.ending = True
         rewriting = asyncio.create_task(self._proxy_later())
         code = await place.container.stop()
-        assert code == 0, f"{name} ended with {code}: {self.log(name)}"
+        assert code == 0, f"{name} exited with code {code}: {self.log(name)}"
         await rewriting
         await self._forget(name)
 
     async def kill(self, name: str) -> None:
-        """Lose a pod, and its machine."""
+        """Kill a pod, as if its machine had failed."""
         self.places[name].ending = True
         await self.places[name].container.kill()
         await self._forget(name)
@@ -169,13 +170,14 @@ class Kubernetes:
         if place.watching is not None:
             place.watching.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await place.watching  # What went wrong with it is raised here.
+                await place.watching  # Propagate any error from the probe task.
         await self._proxy()
 
     async def rolling_restart(self, component: str) -> None:
-        """As the StatefulSet's controller: the highest number first, the next when that was ready for a while.
+        """Replace all pods of a component, one at a time.
 
-        As the Deployment's, with a surge of one: the new pod first, then the old one ends.
+        As in a StatefulSet, the highest ordinal goes first, and each new pod must be ready for ``minReadySeconds``. For
+        a Deployment with a surge of one, the new pod starts before the old one is terminated.
         """
         spec = self.workload(component)["spec"]
         surge = spec.get("strategy", {}).get("rollingUpdate", {}).get("maxSurge", 0)
@@ -192,7 +194,7 @@ class Kubernetes:
                 await self.ready(name)
             await asyncio.sleep(spec.get("minReadySeconds", 0))
 
-    # ------------------------------------------------------------------------------------------------- what is seen
+    # --- Status and probes
 
     async def ready(self, *names: str) -> None:
         await self.until(lambda: all(self.places[name].ready for name in names), f"{', '.join(names)} ready")
@@ -200,34 +202,35 @@ class Kubernetes:
     async def until(self, holds: Callable[[], bool], what: str) -> None:
         try:
             async with asyncio.timeout(LIMIT_S):
-                while not holds():  # noqa: ASYNC110  # of other processes nothing tells
+                while not holds():  # noqa: ASYNC110  # Other processes set no event.
                     await asyncio.sleep(0.05)
         except TimeoutError:
             logs = "\n".join(f"--- {name}\n{self.log(name)}" for name in self.places)
-            raise AssertionError(f"not {what} after {LIMIT_S:g} s\n{logs}") from None
+            raise AssertionError(f"timed out after {LIMIT_S:g} s waiting for: {what}\n{logs}") from None
 
     def log(self, name: str) -> str:
         return self.places[name].container.log.read_text(errors="replace")[-3_000:]
 
     async def execute(self, name: str, *command: str) -> str:
-        """``kubectl exec``; raises AssertionError unless it ends with 0."""
+        """Run a command like ``kubectl exec``, assert that it succeeds, and return its output."""
         code, said = await self.places[name].container.execute(*command)
         assert code == 0, f"{' '.join(command)} in {name}: {said}"
         return said
 
     async def probe(self, name: str, path: str) -> tuple[int, str]:
-        """What the ops listener answers."""
+        """Send a GET request to the pod's ops listener and return the status and body."""
         place = self.places[name]
         assert place.container.pod.liveness is not None
         return await asyncio.to_thread(_get, place.address, replace(place.container.pod.liveness, path=path))
 
     async def _watch(self, place: Place) -> None:
-        """The kubelet: first the startup probe, then both others."""
+        """Emulate the kubelet: run the startup probe, then the readiness and liveness probes."""
         pod = place.container.pod
         assert pod.startup is not None
         assert pod.readiness is not None
         assert pod.liveness is not None
-        for _ in range(int(pod.startup.failures * pod.startup.period_s / 0.25)):  # sooner than Kubernetes would look
+        # Poll more often than Kubernetes does.
+        for _ in range(int(pod.startup.failures * pod.startup.period_s / 0.25)):
             if place.ending or await self._answers(place, pod.startup):
                 break
             await asyncio.sleep(0.25)
@@ -243,7 +246,7 @@ class Kubernetes:
             if good != place.ready and (good or failed >= probe.failures) and not place.ending:
                 place.ready = good
                 await self._proxy()
-            # Not as often as Kubernetes looks, but oftener: fewer seconds of a test are spent waiting.
+            # Poll more often than Kubernetes does, to shorten the test.
             await asyncio.sleep(min(0.5, probe.period_s))
 
     async def _live(self, place: Place, probe: Probe) -> None:
@@ -255,20 +258,20 @@ class Kubernetes:
     async def _answers(self, place: Place, probe: Probe) -> bool:
         if not place.container.runs and not place.ending:
             place.ending = True
-            self.restarts.append(f"{place.container.pod.name} ended by itself: {self.log(place.container.pod.name)}")
+            self.restarts.append(f"{place.container.pod.name} exited: {self.log(place.container.pod.name)}")
         with contextlib.suppress(OSError, http.client.HTTPException):
             status, _ = await asyncio.to_thread(_get, place.address, probe)
             return 200 <= status < 400
         return False
 
-    # ------------------------------------------------------------------------------------------------- names, services
+    # --- DNS and Services
 
     def _domain_of(self, pod: Pod) -> str:
-        """Where a pod is found, but for its name; of one of no Service, nowhere."""
+        """Return the pod's DNS domain. For a pod without a headless Service, this is a placeholder."""
         return f"{pod.subdomain}.{self._namespace}.svc.{DOMAIN}"
 
     def _publishes(self, place: Place) -> bool:
-        """Whether the Service of a pod shows it by its name."""
+        """Return whether the pod's headless Service publishes a DNS record for it."""
         for each in self.objects:
             if each["kind"] == "Service" and each["metadata"]["name"] == place.container.pod.subdomain:
                 return place.ready or bool(each["spec"].get("publishNotReadyAddresses"))
@@ -287,7 +290,7 @@ class Kubernetes:
         await self._proxy()
 
     async def _proxy(self) -> None:
-        """Write who is where, and what Services reach, into each pod; one after the other, so that the newest stays."""
+        """Update the hosts file and Service rules of every pod. Updates are serialized so that the latest one wins."""
         async with self._proxying:
             await self._write_names_and_rules()
 
@@ -341,7 +344,7 @@ class Kubernetes:
 
 
 def _get(address: str, probe: Probe) -> tuple[int, str]:
-    """As the kubelet, which believes any certificate."""
+    """Send a probe request. Like the kubelet, do not verify the certificate."""
     if probe.scheme == "HTTPS":
         anyone = ssl._create_unverified_context()
         connection = http.client.HTTPSConnection(address, probe.port, timeout=probe.timeout_s, context=anyone)

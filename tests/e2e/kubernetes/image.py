@@ -1,7 +1,7 @@
-"""The image, built by ``make image`` from cluster/Dockerfile, and its files.
+"""Helpers that build the container image with ``make image`` and mount its file system.
 
-Not everywhere can a registry of images be reached, so Debian's own installer makes the base image: as ``debian:*-slim``
-is, and documentation too.
+An image registry is not always reachable, so debootstrap builds the base image. The result matches ``debian:*-slim``,
+except that it also contains documentation.
 """
 
 import functools
@@ -14,10 +14,10 @@ from pathlib import Path
 from tests.support.server_process import ROOT
 
 NAME = "localhost/durable-streams:test"
-# Files of this machine that pip needs to reach the package index, where there are any.
+# Host files that pip may need to reach the package index. Missing files are skipped.
 SECRETS = {"pip": Path("/etc/pip.conf"), "ca": Path("/etc/ssl/certs/ca-certificates.crt")}
 STORE = ROOT / ".cache" / "containers"
-"""Not the one of this machine, where images of others are."""
+"""Private container storage, which keeps the tests away from the host's images."""
 ENVIRONMENT = {
     "BUILDAH_ISOLATION": "chroot",
     "ENGINE": "buildah",
@@ -26,7 +26,7 @@ ENVIRONMENT = {
 
 
 def run(*command: str, quiet: bool = True) -> str:
-    """Raises AssertionError with what it said."""
+    """Run a command and return its output. If it fails, raise AssertionError with the output."""
     done = subprocess.run(
         command,
         cwd=ROOT,
@@ -64,7 +64,7 @@ def _make_base(name: str) -> None:
 
 @functools.cache
 def build() -> str:
-    """Build it; returns its name."""
+    """Build the image and return its name."""
     for program in ("buildah", "debootstrap"):
         assert shutil.which(program), f"needs {program}: apt-get install -y {program}"
     _make_base(base_name())
@@ -74,7 +74,7 @@ def build() -> str:
 
 
 class Container:
-    """The files of the image, mounted; ``remove`` leaves nothing behind."""
+    """The image's mounted file system. Call ``remove`` to clean up."""
 
     def __init__(self) -> None:
         self._id = run("buildah", "from", "--pull=never", build())

@@ -1,9 +1,10 @@
-"""Clients in a pod of their own: ``python -m tests.e2e.kubernetes.load NAME GATEWAYS-URL NODES-TARGET NODES-URL``.
+"""A load generator that runs in its own network namespace.
 
-Idempotent producers over HTTP, half of them through the gateways' Service and half through the nodes', one by the SDK,
-and a live reader, on streams called NAME. Of HTTP nothing is retried for free: each answer that is no success, and each
-connection that broke, is counted before the request is made again. It ends with standard input; then all is read again
-and compared. Prints one line of JSON.
+Usage: ``python -m tests.e2e.kubernetes.load NAME GATEWAYS-URL NODES-TARGET NODES-URL``
+
+It runs idempotent HTTP producers (half through the gateways' Service, half through the nodes'), one SDK producer and
+one live reader, on streams under the prefix NAME. Every HTTP error response and connection failure is counted before
+the request is retried. When standard input closes, it reads all streams back, verifies them and prints a JSON report.
 """
 
 import asyncio
@@ -20,23 +21,23 @@ from durable_streams_client import Client
 
 WRITERS = 8
 PAUSE_S = 0.02
-"""Between two appends of a writer: there is other work on this machine."""
+"""Delay between a writer's appends, which leaves CPU time for the cluster."""
 TEXT = {"content-type": "text/plain"}
 
 
 @dataclass
 class Told:
-    """What is known at the end."""
+    """The result of a load run."""
 
     acknowledged: int = 0
     failed: collections.Counter[str] = field(default_factory=collections.Counter)
-    wrong: list[str] = field(default_factory=list)
-    longest_s: float = 0.0
-    """The longest that one request took."""
+    mismatches: list[str] = field(default_factory=list)
+    max_latency_s: float = 0.0
+    """The highest latency of any request."""
 
 
 class Load:
-    """All clients."""
+    """The writers and the reader of a load run."""
 
     def __init__(self, name: str, gateway: str, nodes: str, direct: str) -> None:
         self._name = name
@@ -78,7 +79,7 @@ class Load:
                 what = "" if good else f"{answer.status_code} {answer.text[:200]}"
             except httpx.HTTPError as error:
                 good, what = False, f"{type(error).__name__}: {error}"
-            self.told.longest_s = max(self.told.longest_s, time.monotonic() - begun)
+            self.told.max_latency_s = max(self.told.max_latency_s, time.monotonic() - begun)
             if good:
                 sequence += 1
                 self.told.acknowledged += 1
@@ -101,7 +102,7 @@ class Load:
         return sequence
 
     async def _read(self, http: httpx.AsyncClient, url: str) -> str:
-        """Follow by SSE until the stream is closed; a connection that breaks is counted."""
+        """Tail a stream over SSE until it is closed, counting connection failures."""
         offset, closed, text = "-1", False, ""
         while not closed:
             kind = data = ""
@@ -139,11 +140,13 @@ class Load:
         self._expect(url, text, count)
 
     def _expect(self, who: str, text: str, count: int) -> None:
-        # One append may be under way when it ends, and stored without its answer.
+        # One append may be in flight at shutdown, and may be stored without being acknowledged.
         found = [int(line) for line in text.split()]
         if found[:count] != list(range(count)) or found[count:] not in ([], [count]):
             strange = next((i for i, each in enumerate(found) if i != each), len(found))
-            self.told.wrong.append(f"{who}: {count} acknowledged, {len(found)} found, strange from {strange} on")
+            self.told.mismatches.append(
+                f"{who}: {count} acknowledged, {len(found)} stored, first mismatch at {strange}"
+            )
 
 
 async def main() -> None:

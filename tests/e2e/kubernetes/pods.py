@@ -1,4 +1,4 @@
-"""A pod as Kubernetes would start it, from rendered objects: command, environment, files, probes, end."""
+"""Conversion of rendered Kubernetes objects to pods: command, environment, mounts, probes and termination."""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,7 +10,7 @@ Object = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class Probe:
-    """An HTTP GET of the pod's own address."""
+    """An HTTP GET probe against the pod's IP address."""
 
     scheme: str
     path: str
@@ -22,7 +22,7 @@ class Probe:
 
 @dataclass(frozen=True)
 class Mount:
-    """At ``path``: files by name (a ConfigMap or Secret), or a claim or an empty folder by name."""
+    """A volume mounted at ``path``: a ConfigMap or Secret (``files``), a persistent volume claim, or an emptyDir."""
 
     path: str
     files: Mapping[str, str] | None = None
@@ -32,7 +32,7 @@ class Mount:
 
 @dataclass(frozen=True)
 class Pod:
-    """One container; this chart has no others."""
+    """A single-container pod, the only kind that the chart renders."""
 
     name: str
     image: str
@@ -49,14 +49,14 @@ class Pod:
     readiness: Probe | None = None
     pre_stop: Sequence[str] = field(default_factory=list)
     subdomain: str = "none"
-    """The headless Service by which it has a name of its own."""
+    """The headless Service that gives the pod its DNS name."""
     volumes_of: int | None = None
-    """The group that may write to its volumes (fsGroup)."""
+    """The group that may write to the pod's volumes (``fsGroup``)."""
     working_dir: str = "/"
 
 
 def of_workload(objects: Sequence[Object], workload: Object, name: str, extra_env: Mapping[str, str]) -> Pod:
-    """The pod ``name`` of a StatefulSet or Deployment. ``extra_env``: what Kubernetes adds (links of services)."""
+    """Build a pod of a StatefulSet or Deployment. ``extra_env`` holds the Service links that Kubernetes injects."""
     claims = [each["metadata"]["name"] for each in workload["spec"].get("volumeClaimTemplates", ())]
     template = workload["spec"]["template"]
     pod = of_template(objects, template["spec"], name, template["metadata"]["labels"], extra_env, claims)
@@ -71,7 +71,7 @@ def of_template(
     extra_env: Mapping[str, str],
     claims: Sequence[str] = (),
 ) -> Pod:
-    """From a pod's specification. Fails on whatever is not understood here: it would not be tested."""
+    """Build a pod from its spec. Fail on unsupported fields, which would otherwise go untested."""
     (container,) = spec["containers"]
     assert not spec.keys() - KNOWN_OF_POD, spec.keys() - KNOWN_OF_POD
     assert not container.keys() - KNOWN_OF_CONTAINER, container.keys() - KNOWN_OF_CONTAINER
@@ -121,12 +121,12 @@ def _value(objects: Iterable[Object], variable: Object, pod: str) -> str:
             return pod
         case {"configMapKeyRef": {"name": name, "key": key}}:
             return str(_data(objects, "ConfigMap", name)[key])
-    raise AssertionError(f"not understood: {variable}")
+    raise AssertionError(f"unsupported environment variable source: {variable}")
 
 
 def _expand(text: str, env: Mapping[str, str]) -> str:
-    """``$(NAME)`` of a variable that was given before; what is unknown stays as it is."""
-    return re.sub(r"\$\((\w+)\)", lambda found: env.get(found[1], found[0]), text)
+    """Expand ``$(NAME)`` references to earlier variables. Unknown references are left unchanged."""
+    return re.sub(r"\$\((\w+)\)", lambda reference: env.get(reference[1], reference[0]), text)
 
 
 def _data(objects: Iterable[Object], kind: str, name: str) -> Mapping[str, str]:
@@ -157,7 +157,7 @@ def _probe(probe: Object | None, ports: Mapping[str, int]) -> Probe | None:
 
 
 def service_links(objects: Iterable[Object], addresses: Mapping[str, str]) -> dict[str, str]:
-    """What Kubernetes puts into every container of the namespace, unless the pod says that it wants none."""
+    """Return the variables that Kubernetes injects into every container unless ``enableServiceLinks`` is false."""
     env = {}
     for each in objects:
         if each["kind"] != "Service" or (address := addresses.get(each["metadata"]["name"])) is None:

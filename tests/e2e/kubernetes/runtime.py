@@ -1,6 +1,7 @@
-"""Runs a pod: the image's files, read-only, as the user that it asks for, in the network namespace of its address.
+"""A minimal container runtime.
 
-What a container runtime does and this does not: limits of memory and CPU, seccomp, a namespace of processes.
+It runs a pod on the image's read-only file system, as the pod's user, in the pod's network namespace. Unlike a real
+runtime, it has no memory or CPU limits, no seccomp and no PID namespace.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ PATH = "/opt/durable-streams/bin:/usr/local/bin:/usr/bin:/bin"
 
 
 class Running:
-    """A container that runs, or did."""
+    """A running or exited container."""
 
     def __init__(self, pod: Pod, process: asyncio.subprocess.Process, log: Path) -> None:
         self.pod = pod
@@ -36,7 +37,7 @@ class Running:
         return await self._process.wait()
 
     async def execute(self, *command: str) -> tuple[int, str]:
-        """As ``kubectl exec``: in the pod's files and network, as its user; the exit code, and what was said."""
+        """Run a command in the container, like ``kubectl exec``, and return its exit code and output."""
         pod = self.pod
         enter = ["nsenter", "--target", str(self.pid), "--mount", "--net", "--root", f"--wd={pod.working_dir}"]
         user = ["--setuid", str(pod.user), "--setgid", str(pod.group), "--"]
@@ -54,7 +55,11 @@ class Running:
         return child.returncode, said.decode()
 
     async def stop(self) -> int:
-        """As the kubelet ends it: preStop, SIGTERM, the grace period. Raises AssertionError: that was too short."""
+        """Terminate the container like the kubelet (preStop hook, then SIGTERM) and return its exit code.
+
+        Raises:
+            TimeoutError: The container did not exit within its grace period.
+        """
         async with asyncio.timeout(self.pod.grace_s):
             if self.pod.pre_stop:
                 code, said = await self.execute(*self.pod.pre_stop)
@@ -63,14 +68,14 @@ class Running:
             return await self.ended()
 
     async def kill(self) -> None:
-        """End it at once."""
+        """Kill the container with SIGKILL."""
         with contextlib.suppress(ProcessLookupError):
             self._process.kill()
         await self.ended()
 
 
 def environment(pod: Pod) -> dict[str, str]:
-    """What the image sets, and what the pod adds."""
+    """Return the image's environment, overridden by the pod's."""
     return {"PATH": PATH, "HOME": "/", "PYTHONDONTWRITEBYTECODE": "1"} | dict(pod.env)
 
 
@@ -80,12 +85,12 @@ async def start(
     """Start the container.
 
     Args:
-        pod: What runs.
-        root: The image's files.
-        namespace: Words that run a program in a network namespace.
-        folder: For this run of it.
-        volumes: Where claims are.
-        hosts: Names by address.
+        pod: The pod to run.
+        root: The image's root file system.
+        namespace: The command prefix that enters the pod's network namespace.
+        folder: A scratch directory for this run.
+        volumes: The directory that holds persistent volumes.
+        hosts: Host names by IP address.
     """
     script = _prepare(pod, root, folder, volumes, hosts)
     log = folder / "log"
@@ -102,7 +107,7 @@ async def start(
 
 
 def _prepare(pod: Pod, root: Path, folder: Path, volumes: Path, hosts: Mapping[str, Sequence[str]]) -> str:
-    """Make the folders and files; returns what puts them in their places, and then becomes the program."""
+    """Create the mount sources, and return a shell script that mounts them and executes the pod's command."""
     folder.mkdir(parents=True)
     place = folder / "root"
     place.mkdir()
@@ -116,7 +121,8 @@ def _prepare(pod: Pod, root: Path, folder: Path, volumes: Path, hosts: Mapping[s
         f"mount --rbind /dev {place}/dev",
     ]
     for number, mount in enumerate(pod.mounts):
-        # The image has no such places: a runtime makes them in its layer above it. Here below, once, for all pods.
+        # The image lacks these mount points. A real runtime creates them in the container's writable layer; here they
+        # are created in the root file system that all pods share.
         (root / mount.path.lstrip("/")).mkdir(parents=True, exist_ok=True)
         source = _source(pod, mount, folder / f"mount{number}", volumes)
         lines.append(f"mount --bind {source} {place}{mount.path}")
@@ -133,7 +139,7 @@ def _source(pod: Pod, mount: Mount, own: Path, volumes: Path) -> Path:
     place.mkdir(exist_ok=True)
     for name, text in (mount.files or {}).items():
         (place / name).write_text(text)
-    if pod.volumes_of is not None:  # As the kubelet has it: root's, and the group writes.
+    if pod.volumes_of is not None:  # Like the kubelet: owned by root and writable by the group.
         os.chown(place, 0, pod.volumes_of)
         place.chmod(0o2775)
     else:

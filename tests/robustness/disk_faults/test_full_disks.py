@@ -13,7 +13,7 @@ import pytest
 from durable_streams_client import Client
 from durable_streams_cluster.storage.ballast import measure
 from tests.cluster.cli.test_admin import admin
-from tests.e2e.three import readiness, three
+from tests.e2e.three_nodes import readiness, three
 from tests.robustness.disk_faults.full import small_disk
 from tests.support.cluster_process import running_cluster
 from tests.support.server_process import LOOPBACK, Server, until

@@ -1,4 +1,4 @@
-"""The pages of docs/ that have commands: typed into a shell, they print what the page says."""
+"""Tests that run the commands in ``docs/`` and compare their output with the documented output."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.e2e.tour import Shell, fill, shell_in
+from tests.e2e.readme_runner import Shell, fill, shell_in
 from tests.support.fake_llm import model
 from tests.support.server_process import LOOPBACK, ROOT, Process, Server, clean_environment, free_ports, running, until
 
@@ -21,7 +21,7 @@ PYTHON = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 
 class ProxyNode(Server):
-    """A node that may ask this machine."""
+    """A node whose proxy may reach upstreams on the loopback address."""
 
     def environment(self) -> dict[str, str]:
         told = {"DURABLE_STREAMS_PROXY_SECRET": SECRET, "DURABLE_STREAMS_PROXY_ALLOW": f"http://{LOOPBACK}:*"}
@@ -30,7 +30,7 @@ class ProxyNode(Server):
 
 @contextlib.contextmanager
 def application(program: str, node: Server, folder: Path, told: Mapping[str, str] | None = None) -> Iterator[int]:
-    """A program of a page, under uvicorn; its port. ``told``: more of its environment."""
+    """Run a documented program under uvicorn with additional environment variables, and yield its port."""
     (port,) = free_ports(1)
     for listener, number in (("http", 4437), ("grpc", 4438)):
         program = program.replace(f":{number}", f":{node.ports[listener]}")
@@ -38,7 +38,7 @@ def application(program: str, node: Server, folder: Path, told: Mapping[str, str
     command = [sys.executable, "-m", "uvicorn", "--port", str(port), "app:app"]
     process = Process(command, clean_environment() | (told or {}), folder, folder / "uvicorn.log")
     try:
-        until(lambda: "Uvicorn running" in process.errors or not process.running, "it does not start")
+        until(lambda: "Uvicorn running" in process.errors or not process.running, "the application did not start")
         yield port
         assert "Traceback" not in process.errors, process.errors
     finally:

@@ -1,4 +1,4 @@
-"""A page in a real browser, and what it reports."""
+"""Helpers that load a test page in Chromium and collect the results that it reports."""
 
 import http.server
 import json
@@ -36,7 +36,7 @@ TYPES = {".html": "text/html; charset=utf-8", ".mjs": "text/javascript", ".js": 
 
 
 def chromium() -> str:
-    """The browser. This test fails without one: skipping it would hide that nobody ever ran it."""
+    """Return the path of Chromium. Fail if it is missing, because a skip would hide that the tests never run."""
     found = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
     assert found, "needs Chromium: apt-get install -y --no-install-recommends chromium"
     return found
@@ -44,7 +44,7 @@ def chromium() -> str:
 
 @contextmanager
 def pages(reports: Reports) -> Iterator[str]:
-    """Serve the page, its script and the npm packages, and take what the page reports."""
+    """Serve the test pages and npm packages, queue the reports that pages post, and yield the origin."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -53,13 +53,13 @@ def pages(reports: Reports) -> Iterator[str]:
             path = self.path.split("?")[0].lstrip("/")
             root = (npm.packages() if path.startswith("node_modules/") else HERE).resolve()
             source = (root / path).resolve()
-            if not source.suffix:  # As packages name their own modules.
+            if not source.suffix:  # npm packages import their own modules without an extension.
                 source = source.with_suffix(".js")
             if source.suffix in TYPES and source.is_relative_to(root) and source.is_file():
                 self._answer(200, source.read_bytes(), TYPES[source.suffix])
             else:
                 if source.suffix in TYPES:
-                    reports.put({"name": path, "error": "the page asked for it, and it is not here"})
+                    reports.put({"name": path, "error": "the page requested a file that does not exist"})
                 self._answer(404, b"", "text/plain")
 
         def do_POST(self) -> None:
@@ -78,7 +78,7 @@ def pages(reports: Reports) -> Iterator[str]:
 
     with http.server.ThreadingHTTPServer((LOOPBACK, 0), Handler) as server:
         server.daemon_threads = True
-        server.handle_error = lambda *_: None  # type: ignore[method-assign]  # a browser that ends resets connections
+        server.handle_error = lambda *_: None  # type: ignore[method-assign]  # A killed browser resets connections.
         thread = threading.Thread(target=server.serve_forever, daemon=True)
         thread.start()
         try:
@@ -90,7 +90,7 @@ def pages(reports: Reports) -> Iterator[str]:
 
 @contextmanager
 def browser(url: str, folder: Path, *switches: str) -> Iterator[subprocess.Popen[bytes]]:
-    """A browser that looks at one page, in a session of its own, so that all its processes end with it."""
+    """Open ``url`` in Chromium. The browser runs in its own process group, which is killed on exit."""
     command = [
         chromium(),
         *SWITCHES,
@@ -109,7 +109,11 @@ def browser(url: str, folder: Path, *switches: str) -> Iterator[subprocess.Popen
 
 
 def play(page: str, reports: Reports, folder: Path, *switches: str) -> tuple[dict[str, str | None], int]:
-    """Look at a page until it says that it is done: what it reported by name, an error or None; how many it says."""
+    """Open a page and wait until it reports that it has finished.
+
+    Returns:
+        The error (or None) of each check by name, and the number of checks that the page claims to have run.
+    """
     seen: dict[str, str | None] = {}
     with browser(page, folder, *switches):
         deadline = time.monotonic() + LIMIT
@@ -119,7 +123,7 @@ def play(page: str, reports: Reports, folder: Path, *switches: str) -> tuple[dic
             except queue.Empty:
                 log = (folder / "browser.log").read_text(errors="replace")
                 raise AssertionError(
-                    f"the page reported only {list(seen)}; the browser said:\n{log[-4_000:]}"
+                    f"timed out; the page reported only {list(seen)}; browser log:\n{log[-4_000:]}"
                 ) from None
             if report.get("done"):
                 return seen, report["count"]

@@ -1,8 +1,9 @@
-"""Runs the ``console`` blocks of README.md's tours, in order, each tour in one shell, and fills in what they print.
+"""A runner for the README's tutorials, which executes their ``console`` blocks and fills in the output.
 
-``python -m tests.e2e.tour`` does that with README.md itself. The third tour is of three nodes: its ``text`` blocks
-are what ``cluster up`` says, the leader among them is killed, and Enter is pressed. Addresses, process ids and names
-are those of README, whichever they really are.
+Each tutorial runs in its own shell. ``python -m tests.e2e.readme_runner`` updates README.md in place.
+
+In the three-node tutorial, the ``text`` blocks hold the output of ``cluster up``; the leader is killed and then
+restarted by pressing Enter. Actual addresses, process IDs and node names are mapped to those in the README.
 """
 
 import contextlib
@@ -25,9 +26,10 @@ _MARK = "-- next command --"
 
 
 def masked(text: str) -> str:
-    """Without what differs from one run to the next: the cursor counts intervals of 20 s, and anybody may be elected.
+    """Remove the parts of the output that vary between runs.
 
-    Appends that a tail reads together come in one event.
+    These are the cursor (a count of 20-second intervals), the elected leader, and the batching of appends into SSE
+    events.
     """
     text = re.sub(r'"streamCursor":"\d+"', '"streamCursor":"N"', text)
     text = re.sub(r"^n\d is now the leader", "nX is now the leader", text, flags=re.MULTILINE)
@@ -35,19 +37,19 @@ def masked(text: str) -> str:
 
 
 def commands(block: str) -> list[str]:
-    """The commands of one block: what follows each ``$``."""
+    """Return the commands of a block, which are the lines with a ``$`` prompt."""
     return [line[2:] for line in block.splitlines() if line.startswith("$ ")]
 
 
 def section(readme: str, heading: str) -> str:
-    """From a heading to the next one of its rank."""
+    """Return the text from ``heading`` up to the next second-level heading."""
     start = readme.index(heading)
     end = readme.find("\n## ", start)
     return readme[start : end if end >= 0 else None]
 
 
 class Shell:
-    """One bash, given command after command."""
+    """A bash process that runs commands one at a time."""
 
     def __init__(self, folder: Path) -> None:
         self._errors = folder / "shell.log"
@@ -57,7 +59,7 @@ class Shell:
             )
 
     def run(self, command: str) -> str:
-        """What it prints, without the end of its last line."""
+        """Run a command and return its output without trailing newlines."""
         assert self._bash.stdin is not None
         assert self._bash.stdout is not None
         self._bash.stdin.write(f"{command}\necho; echo '{_MARK}'\n".encode())
@@ -76,7 +78,14 @@ class Shell:
 
 
 def fill(part: str, shell: Shell, names: Mapping[str, str], said: Callable[[int], str]) -> str:
-    """A tour with what is printed now. ``names``: what README calls what; ``said``: of the ``text`` block so and so."""
+    """Run the commands in a Markdown section and return the section with their actual output.
+
+    Args:
+        part: The Markdown text.
+        shell: The shell that runs the commands.
+        names: A mapping from documented values, such as ports, to actual values.
+        said: A function that returns the content of a ``text`` block, given its 1-based index among all blocks.
+    """
     number = 0
     back = {real: name for name, real in names.items()}
 
@@ -99,7 +108,7 @@ def renamed(text: str, names: Mapping[str, str]) -> str:
 
 
 def in_order(text: str) -> str:
-    """The rows of the nodes by README's names."""
+    """Sort the rows of the node table by their documented names."""
     rows = re.compile(r"(?:^  n\d  .*\n)+", re.MULTILINE)
     return rows.sub(lambda match: "".join(sorted(match[0].splitlines(keepends=True))), text)
 
@@ -114,20 +123,20 @@ def shell_in(folder: Path) -> Iterator[Shell]:
 
 
 def play_one(readme: str) -> str:
-    """The first tour."""
+    """Run the single-node tutorial."""
     part = section(readme, ONE)
     with tempfile.TemporaryDirectory() as folder, running_server() as server, shell_in(Path(folder)) as shell:
         return fill(part, shell, {DEFAULT: server.url}, lambda _: "")
 
 
 def play_shell(readme: str) -> str:
-    """The second tour: the command, and two nodes that know nothing of each other."""
+    """Run the CLI tutorial against two independent nodes."""
     part = section(readme, SHELL)
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         one, other = (stack.enter_context(running_server()) for _ in range(2))
         shell = stack.enter_context(shell_in(folder))
-        # The command of this environment, and no other that is installed.
+        # Use the CLI of this virtual environment, not another installed one.
         shell.run(f"export PATH={Path(sys.executable).parent}:$PATH")
         shell.run(f"export PYTHONPATH={clean_environment()['PYTHONPATH']}")
         shell.run(f"export DURABLE_STREAMS_TARGET={LOOPBACK}:{one.ports['grpc']}")
@@ -135,7 +144,7 @@ def play_shell(readme: str) -> str:
 
 
 def play_three(readme: str) -> str:
-    """The third tour."""
+    """Run the three-node failover tutorial."""
     part = section(readme, THREE)
     with tempfile.TemporaryDirectory() as folder:
         cluster = LocalCluster(Path(folder))
@@ -155,7 +164,7 @@ def play_three(readme: str) -> str:
 
 
 def play_secure(readme: str) -> str:
-    """The fourth tour, which starts a node itself."""
+    """Run the security tutorial, which starts its own node."""
     ports = {"4437": str(free_ports(1)[0])}
     with tempfile.TemporaryDirectory() as folder, shell_in(Path(folder)) as shell:
         shell.run(f"shopt -s expand_aliases; export PATH={Path(sys.executable).parent}:$PATH")
@@ -175,7 +184,7 @@ def _first_screen(process: Process) -> str:
 
 
 def _names(part: str, cluster: LocalCluster) -> tuple[dict[str, str], str]:
-    """README's names of nodes, addresses and process ids, and what they are here; and the name of the leader here."""
+    """Return a mapping from the README's node names, addresses and PIDs to the actual ones, and the leader's name."""
     shown = re.findall(r"^  (n\d)  http://(\S+)  pid (\d+)(  leader)?$", part, re.MULTILINE)
     leader = cluster.leader()
     others = iter(name for name in cluster.names if name != leader)
@@ -191,7 +200,7 @@ TOURS = {ONE: play_one, SHELL: play_shell, THREE: play_three, SECURE: play_secur
 
 
 def play(readme: str) -> str:
-    """``readme`` with each tour's output replaced by what is printed now."""
+    """Return ``readme`` with the output of each tutorial replaced by the actual output."""
     for heading, tour in TOURS.items():
         readme = readme.replace(section(readme, heading), tour(readme))
     return readme

@@ -1,4 +1,4 @@
-"""Three nodes and a gateway that speak TLS and ask who it is, while certificates, keys and rules change under load."""
+"""Tests of TLS and authentication on three nodes and a gateway, with credentials and rules changing under load."""
 
 import asyncio
 import contextlib
@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +23,7 @@ from durable_streams_client.cli import main as cli
 from durable_streams_client.errors import PermissionDeniedError
 from tests.cluster.auth.factories import AUDIENCE, ISSUER, jwks
 from tests.conformance import runner
-from tests.e2e.three import three
+from tests.e2e.three_nodes import three
 from tests.support.gateway_process import GatewayServer
 from tests.support.load_balancer import spread
 from tests.support.server_process import LOOPBACK, Server, clean_environment, running, running_server
@@ -40,12 +40,12 @@ allow = ["all:log"]
 """
 CHANGES = 3
 LOAD_S = 2.0
-"""Of load after each change: longer than until files are looked at."""
+"""Duration of the load after each change. It exceeds the interval at which the files are reloaded."""
 PATIENCE_S = 30.0
 
 
 class Office:
-    """The folder of ``durable-streams secure``, and the issuer of a login beside it."""
+    """The directory created by ``durable-streams secure``, plus an external token issuer."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "secure"
@@ -54,7 +54,7 @@ class Office:
         self.rules.write_text(self.rules.read_text() + ISSUERS)
         self.tls = Tls(str(self.folder / "ca.crt"))
         self.urls: list[str] = []
-        """Of all who have to know what changes."""
+        """The URLs of all servers that must pick up a change."""
         self._login: tuple[str, Any] = ("first", rsa.generate_private_key(65537, 2048))
         (self.folder / "keys.json").write_text(jwks(**dict([self._login])))
         settings = tomllib.loads((self.folder / "node.toml").read_text())
@@ -75,11 +75,11 @@ class Office:
     def login_token(self) -> str:
         return self._signed(*self._login)
 
-    def new_certificate(self) -> None:
+    def rotate_certificate(self) -> None:
         assert cli.main(["secure", str(self.folder), "--renew"]) == 0
 
-    def new_signing_key(self) -> None:
-        """At the end first: until all believe it, nobody may sign with it."""
+    def rotate_signing_key(self) -> None:
+        """Add a new signing key last in the list, and move it to the front once every server accepts it."""
         before, new = self.signing_keys, secrets.token_hex(32)
         text = self.rules.read_text()
         self._write_rules(text.replace(json.dumps(before), json.dumps([*before, new])))
@@ -87,13 +87,13 @@ class Office:
         self._write_rules(text.replace(json.dumps(before), json.dumps([new, *before[:1]])))
 
     def _write_rules(self, text: str) -> None:
-        """In one step: clients here read the key from this file at any moment."""
+        """Replace the auth file atomically, because the test's clients may read the key from it at any time."""
         new = self.rules.with_suffix(".new")
         new.write_text(text)
         new.replace(self.rules)
 
-    def new_login_key(self) -> None:
-        """The same, of an issuer."""
+    def rotate_issuer_key(self) -> None:
+        """Publish a new issuer key, and sign with it once every server accepts it."""
         old, new = self._login, (secrets.token_hex(4), rsa.generate_private_key(65537, 2048))
         (self.folder / "keys.json").write_text(jwks(**dict([old, new])))
         self._until_all_believe(self._signed(*new))
@@ -108,7 +108,7 @@ class Office:
         end = time.monotonic() + PATIENCE_S
         for url in self.urls:
             while httpx.head(f"{url}/v1/stream/log", headers=bearer(token), verify=believes).status_code == 401:
-                assert time.monotonic() < end, f"{url} does not take over what has changed"
+                assert time.monotonic() < end, f"{url} did not reload the changed file"
 
 
 def bearer(token: str) -> dict[str, str]:
@@ -116,7 +116,7 @@ def bearer(token: str) -> dict[str, str]:
 
 
 class Load:
-    """Appends and reads of four kinds of client; whatever fails ends the test."""
+    """Load from four kinds of client: gRPC and HTTP, each with both kinds of token. Any error fails the test."""
 
     def __init__(self, office: Office, targets: list[str], urls: list[str]) -> None:
         self._office, self._targets, self._urls = office, targets, urls
@@ -146,7 +146,7 @@ class Load:
                 self.done += 1
 
     async def _by_http(self, url: str, token: Callable[[], str]) -> None:
-        """A new connection each time, and each request only once."""
+        """Append over a new connection each time, without retries."""
         believes = ssl.create_default_context(cafile=self._office.tls.ca)
         while not self._over:
             async with httpx.AsyncClient(verify=believes, timeout=30) as client:
@@ -155,8 +155,12 @@ class Load:
                 self.done += 1
 
 
+Deployment = tuple[Office, dict[str, Server], Server, list[str]]
+"""The security setup, the nodes by name, the gateway, and the nodes' gRPC targets."""
+
+
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Any:
+def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
     folder = tmp_path_factory.mktemp("secure")
     office = Office(folder)
     with three(folder, more=["--config", str(office.folder / "node.toml")]) as servers:
@@ -171,19 +175,19 @@ def urls_of(*servers: Server) -> list[str]:
     return [f"https://{LOOPBACK}:{each.ports['http']}" for each in servers]
 
 
-@pytest.mark.parametrize("change", ["new_certificate", "new_signing_key", "new_login_key"])
-def test_what_is_replaced_under_load_fails_no_request(place: Any, change: str) -> None:
-    office, servers, gateway, targets = place
+@pytest.mark.parametrize("change", ["rotate_certificate", "rotate_signing_key", "rotate_issuer_key"])
+def test_what_is_replaced_under_load_fails_no_request(deployment: Deployment, change: str) -> None:
+    office, servers, gateway, targets = deployment
     load = Load(office, targets, urls_of(servers["n1"], gateway))
     asyncio.run(load.run(getattr(office, change)))
 
 
-def test_a_changed_rule_holds_at_every_node_and_gateway(place: Any) -> None:
-    office, _, _, targets = place
+def test_a_changed_rule_holds_at_every_node_and_gateway(deployment: Deployment) -> None:
+    office, _, _, targets = deployment
     before = office.rules.read_text()
 
     async def refused(target: str) -> None:
-        """Also a plain append, sent once, is either done or refused, and never of unknown outcome."""
+        """Append until permission is denied. Even without a producer, no append may have an unknown outcome."""
         async with Client(target, token=office.login_token, tls=office.tls) as client:
             stream = client.stream("log", content_type="text/plain")
             await stream.append(b"x")
@@ -211,8 +215,8 @@ def test_a_changed_rule_holds_at_every_node_and_gateway(place: Any) -> None:
         office.rules.write_text(before)
 
 
-def test_the_command(place: Any) -> None:
-    office, _, _, targets = place
+def test_the_command(deployment: Deployment) -> None:
+    office, _, _, targets = deployment
     told = {
         "DURABLE_STREAMS_TARGET": ",".join(targets),
         "DURABLE_STREAMS_CA": office.tls.ca,

@@ -1,4 +1,5 @@
-// node follow_state.mjs URL TXID: the rows of a stream, live, until that transaction is shown; then all of them as JSON.
+// Usage: node state_reader.mjs URL TXID
+// Materializes a state stream live until transaction TXID is visible, then prints all rows as JSON.
 
 import { createStateSchema, createStreamDB } from "@durable-streams/state/db"
 
@@ -13,8 +14,8 @@ const db = createStreamDB({ streamOptions: { url, contentType: "application/json
 await db.preload()
 console.log("ready")
 await db.utils.awaitTxId(txid, 600_000)
-// Both libraries add properties of their own to rows: _seq, $synced and more.
-const own = (row) => Object.fromEntries(Object.entries(row).filter(([name]) => !/^[$_]/.test(name)))
-const rows = (collection) => Object.fromEntries([...collection.entries()].map(([key, row]) => [key, own(row)]))
+// Both libraries add internal properties to rows, such as _seq and $synced.
+const withoutInternals = (row) => Object.fromEntries(Object.entries(row).filter(([name]) => !/^[$_]/.test(name)))
+const rows = (collection) => Object.fromEntries([...collection.entries()].map(([key, row]) => [key, withoutInternals(row)]))
 const all = { batches, user: rows(db.collections.users), note: rows(db.collections.notes) }
 process.stdout.write(`${JSON.stringify(all)}\n`, () => process.exit(0))

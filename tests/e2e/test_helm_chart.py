@@ -1,4 +1,4 @@
-"""The chart, started from what helm renders: each pod in a namespace of its own, with the image, as its user."""
+"""Tests that run the rendered Helm chart, with each pod in its own network namespace and as the image's user."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ from tests.support.server_process import ROOT, clean_environment
 pytestmark = pytest.mark.nightly(part="containers")
 
 RELEASE = "durable-streams"
-"""Kubernetes makes variables of the names of Services, and these look like settings of ours."""
+"""With this release name, the Service links that Kubernetes injects look like ``DURABLE_STREAMS_*`` settings."""
 SETTINGS = {
     "image.repository": NAME.rpartition(":")[0],
     "image.tag": NAME.rpartition(":")[2],
@@ -33,13 +33,13 @@ SETTINGS = {
 
 
 def rendered(**nodes: str) -> list[Object]:
-    """The objects; ``nodes`` are values of it."""
+    """Render the chart. Keyword arguments set values under ``nodes``."""
     return list(render(settings=SETTINGS | {f"nodes.{key}": value for key, value in nodes.items()}, release=RELEASE))
 
 
 @pytest.fixture(scope="module")
 def root() -> Iterator[Path]:
-    """Files of the image."""
+    """Yield the image's root file system."""
     assert not missing(), missing()
     container = Container()
     try:
@@ -50,7 +50,7 @@ def root() -> Iterator[Path]:
 
 @contextlib.asynccontextmanager
 async def loaded(kubernetes: Kubernetes, name: str) -> AsyncIterator[dict[str, object]]:
-    """Clients at work, on streams of their own, for the length of a block; gives what they know at its end."""
+    """Run the load generator on streams under ``name``. The yielded dict receives its report on exit."""
     services = kubernetes.services
     child = await asyncio.create_subprocess_exec(
         *await kubernetes.outside(),
@@ -66,10 +66,10 @@ async def loaded(kubernetes: Kubernetes, name: str) -> AsyncIterator[dict[str, o
     told: dict[str, object] = {}
     try:
         line = await child.stdout.readline()
-        assert line == b"ready\n", f"the clients ended: {await child.wait()}"
+        assert line == b"ready\n", f"the load generator exited early with code {await child.wait()}"
         yield told
         said, _ = await child.communicate(b"")
-        assert child.returncode == 0, f"the clients ended with {child.returncode}"
+        assert child.returncode == 0, f"the load generator exited with code {child.returncode}"
         told |= json.loads(said)
     finally:
         if child.returncode is None:
@@ -78,7 +78,7 @@ async def loaded(kubernetes: Kubernetes, name: str) -> AsyncIterator[dict[str, o
 
 
 def status(text: str) -> dict[str, Mapping[str, str]]:
-    """Rows of ``admin status -o json``, by node."""
+    """Parse ``admin status -o json`` into members by node name."""
     return {each["node"]: each for each in json.loads(text)["members"]}
 
 
@@ -103,13 +103,13 @@ async def play(root: Path, folder: Path) -> None:
             await restart(kubernetes)
             await scale(kubernetes)
         print(json.dumps(told))
-        assert (told["wrong"], told["failed"]) == ([], {})
+        assert (told["mismatches"], told["failed"]) == ([], {})
         assert int(str(told["acknowledged"])) > 1_000
 
         async with loaded(kubernetes, "lost") as told:
             await lose_a_volume(kubernetes)
         print(json.dumps(told))
-        assert told["wrong"] == []  # Connections to that node break.
+        assert told["mismatches"] == []  # Failed requests are expected, because connections to the killed node break.
 
         await without_a_majority(kubernetes)
         assert kubernetes.restarts == []
@@ -146,7 +146,7 @@ async def secured(root: Path, folder: Path) -> None:
 
 
 def secrets(folder: Path) -> Iterator[Object]:
-    """What the commands of the chart's README make, of this release's names."""
+    """Yield the Secrets that the commands in the chart's README create, adapted to this release's names."""
     _, _, text = (CHART / "README.md").read_text().partition("## Who may do what")
     commands = text.partition("```sh\n")[2].partition("```")[0].replace("\\\n", " ")
     commands = commands.replace("streams-durable-streams", RELEASE).replace(".streams.svc", ".ns.svc")
@@ -161,14 +161,14 @@ def secrets(folder: Path) -> Iterator[Object]:
 
 
 async def restart(kubernetes: Kubernetes) -> None:
-    """A new setting restarts all, one after the other."""
+    """Change a value and roll all pods."""
     kubernetes.objects = rendered(drainSeconds="9")
     await kubernetes.rolling_restart("node")
     await kubernetes.rolling_restart("gateway")
 
 
 async def scale(kubernetes: Kubernetes) -> None:
-    """Three to five, and back as NOTES say."""
+    """Scale from three nodes to five and back, following the chart's NOTES."""
     before = set(kubernetes.places)
     kubernetes.objects = rendered(replicas="5", drainSeconds="9")
     names = kubernetes.names("node")
@@ -186,7 +186,7 @@ async def scale(kubernetes: Kubernetes) -> None:
 
 
 async def lose_a_volume(kubernetes: Kubernetes) -> None:
-    """The machine of a node is gone, with its disk."""
+    """Kill a node, delete its volume, and wait until its replacement is a voter."""
     names = kubernetes.names("node")
     await kubernetes.kill(names[1])
     shutil.rmtree(kubernetes.claim(names[1]))
@@ -196,23 +196,23 @@ async def lose_a_volume(kubernetes: Kubernetes) -> None:
 
 
 async def voters(kubernetes: Kubernetes, names: list[str]) -> None:
-    """Wait until exactly these belong, and all vote."""
+    """Wait until the members are exactly ``names`` and all of them are voters."""
     for _ in range(200):
         said = await kubernetes.execute(names[0], "durable-streams", "admin", "status", "-o", "json")
         rows = status(said)
         if set(rows) == set(names) and all(row["voter"] for row in rows.values()):
             return
         await asyncio.sleep(0.3)
-    raise AssertionError(f"{names} do not all vote: {said}")
+    raise AssertionError(f"expected the voters {names}: {said}")
 
 
 async def without_a_majority(kubernetes: Kubernetes) -> None:
-    """Liveness does not look at others: nobody is started again because two are gone. Readiness does."""
+    """Kill two nodes. The remaining pods must fail readiness but not liveness, so that none is restarted."""
     names, gateways = kubernetes.names("node"), kubernetes.names("gateway")
     for name in names[:2]:
         await kubernetes.kill(name)
     everyone = (names[2], *gateways)
-    await kubernetes.until(lambda: not any(kubernetes.places[name].ready for name in everyone), "all not ready")
+    await kubernetes.until(lambda: not any(kubernetes.places[name].ready for name in everyone), "no pod ready")
     for name in everyone:
         code, text = await kubernetes.probe(name, "/readyz?verbose")
         assert code == 503

@@ -1,6 +1,7 @@
-"""The leader is killed at each step of a webhook's life: all that was appended is worked on, and what is done stays so.
+"""Webhook failover test that kills the leader at each stage of a delivery.
 
-``WAKES_KILLS=100`` kills so many; one at each step is enough to see that nothing is amiss.
+Every append must be processed, and acknowledged work must never be delivered again. ``WAKES_KILLS`` sets the number of
+kills (default: one per stage; use 100 for a long run).
 """
 
 import asyncio
@@ -15,7 +16,7 @@ import pytest
 from durable_streams_client import Client
 from durable_streams_client.errors import WorkLostError
 from durable_streams_client.subscriptions.webhooks import Wake, WebhookReceiver
-from tests.e2e.three import NAMES, readiness, start, three
+from tests.e2e.three_nodes import NAMES, readiness, start, three
 from tests.support.fake_webhook import Hooks, Told, hooks, response
 from tests.support.server_process import LOOPBACK, Server, until
 
@@ -26,23 +27,23 @@ DONE_S = 60.0
 
 
 class Life:
-    """A cluster, and a webhook that answers once as a step says, and well from then on."""
+    """A cluster and a webhook handler. A stage can override the handling of the next delivery."""
 
     def __init__(self, servers: dict[str, Server], there: Hooks, client: Client, receiver: WebhookReceiver) -> None:
         self.servers, self.there, self.client, self.receiver = servers, there, client, receiver
         self.subscription = client.subscription("jobs")
         self.seen = set[int]()
         self.floor = "-1"
-        """The stream is done up to there, for certain."""
+        """An offset up to which the stream is known to be acknowledged."""
         self.wakes = Counter[str]()
         self.leader: Server
         self.first: Callable[[Wake], Awaitable[bytes]] | None = None
         there.answer = self.answer
 
     def find_leader(self) -> None:
-        """So that there is no time to lose when it is to die."""
+        """Find the leader in advance, so that it can be killed without delay."""
         leading = list[Server]()
-        until(lambda: bool(leading.extend(self._leading()) or leading), "nobody leads")
+        until(lambda: bool(leading.extend(self._leading()) or leading), "no leader was elected")
         self.leader = leading[0]
 
     def _leading(self) -> list[Server]:
@@ -55,7 +56,7 @@ class Life:
         wake = await self.receiver.wake(told.headers, told.body)
         (stream,) = told.json()["streams"]
         if not self.wakes[wake.wake_id]:
-            assert stream["acked_offset"] >= self.floor, "what was done is told again"
+            assert stream["acked_offset"] >= self.floor, "acknowledged work was delivered again"
         self.wakes[wake.wake_id] += 1
         first, self.first = self.first, None
         if first is not None:
@@ -64,7 +65,7 @@ class Life:
         return response()
 
     async def work(self, wake: Wake) -> dict[str, str]:
-        """Do what there is to do; up to where."""
+        """Process the pending messages and return the offset reached in each stream."""
         claim = wake.claim(self.client, LEASE_S)
         found = {}
         for each in claim.streams:
@@ -74,7 +75,7 @@ class Life:
         return found
 
     async def done(self, number: int) -> None:
-        """All is worked on, and every node that lives says so."""
+        """Wait until message ``number`` is processed and the subscription is acknowledged up to the tail."""
         async with asyncio.timeout(DONE_S):
             while True:
                 (stream,) = (await self.subscription.read()).streams
@@ -85,7 +86,7 @@ class Life:
                 await asyncio.sleep(0.05)
 
 
-# ------------------------------------------------------------------------------------------------------------ the steps
+# --- Stages at which the leader is killed
 
 
 async def before_it_is_told(life: Life) -> None:
@@ -143,7 +144,7 @@ async def accepted(later: Awaitable[None]) -> bytes:
 
 
 async def said(ack: Awaitable[Any]) -> None:
-    """Who was fenced does it once more."""
+    """Await an acknowledgement and count it if it is fenced. The work is then delivered again."""
     try:
         await ack
     except WorkLostError:
@@ -192,4 +193,4 @@ def test_nothing_is_lost_and_nothing_done_comes_back(tmp_path: Path, capsys: pyt
         life = asyncio.run(play(servers))
     with capsys.disabled():
         told, wakes = sum(life.wakes.values()), len(life.wakes)
-        print(f"\n{KILLS} leaders killed: {wakes} wakes, told {told} times, {len(lost)} fenced; nothing lost")
+        print(f"\n{KILLS} leaders killed: {wakes} wakes, {told} deliveries, {len(lost)} fenced; nothing lost")

@@ -1,6 +1,6 @@
-"""The machine's clock is set forward and back under a running node (libfaketime): nothing ends early.
+"""Wall clock jumps (injected with libfaketime) must not make streams expire early.
 
-CLOCK_JUMPS says how many jumps (4; 20 for an acceptance), CLOCK_SEED repeats a run's choices.
+``CLOCK_JUMPS`` sets the number of jumps (default 4; use 20 for an acceptance run). ``CLOCK_SEED`` reproduces a run.
 """
 
 import datetime
@@ -22,10 +22,10 @@ DAY_S = 24 * 3600
 
 
 class SkewedServer(Server):
-    """A node whose wall clock is off by what a file says; the steady clock is the machine's."""
+    """A node whose wall clock is offset by the value in a file. Its monotonic clock is unaffected."""
 
     def set_clock(self, offset_s: int) -> None:
-        """Seconds the wall clock is ahead from now on."""
+        """Set the wall clock ``offset_s`` seconds ahead of real time."""
         draft = self.folder / "offset.tmp"
         draft.write_text(f"{offset_s:+d}\n")
         draft.replace(self.folder / "offset")
@@ -57,7 +57,7 @@ def at(seconds: float) -> str:
 
 
 def shown_by(server: Server) -> float:
-    """The server's wall clock, by its own Date header, in seconds ahead of ours."""
+    """Return how far the server's clock is ahead of real time, in seconds, based on its Date header."""
     connection = http.client.HTTPConnection(LOOPBACK, server.ports["http"], timeout=20)
     try:
         connection.request("GET", "/")
@@ -72,7 +72,7 @@ def shown_by(server: Server) -> float:
 
 
 def wait_until_shown(server: Server, offset_s: int) -> None:
-    """Until the node was seen to have the new time: its date is made once a second."""
+    """Wait until the Date header reflects the offset. The server refreshes it once per second."""
     deadline = time.monotonic() + 20
     while abs(shown_by(server) - offset_s) > 3:
         assert time.monotonic() < deadline, f"the clock did not move to {offset_s:+d} s"
@@ -96,13 +96,13 @@ def test_a_clock_that_jumps_ends_nothing_early(tmp_path: Path, capsys: pytest.Ca
             offset_s = rng.choice((-1, 1)) * rng.randrange(2 * 3600, 30 * DAY_S)
             server.set_clock(offset_s)
             wait_until_shown(server, offset_s)
-            # More than a round of the job that ends streams: it runs once a second.
-            made = f"{number}/made-meanwhile"
+            # Wait for a stream with a short TTL to expire, which proves that the expiry task has run since the jump.
+            made = f"{number}/short-ttl"
             assert ask(server, "PUT", made, {"stream-ttl": "1"}) == 201
             while ask(server, "HEAD", made) == 200:
                 pass
             assert [ask(server, method, path) for path in paths for method in ("HEAD", "GET")] == [200] * 6, (
-                f"CLOCK_SEED={seed}: a jump of {offset_s:+d} s ended something"
+                f"CLOCK_SEED={seed}: a stream expired early after a jump of {offset_s:+d} s"
             )
             server.set_clock(0)
             wait_until_shown(server, 0)
@@ -110,4 +110,4 @@ def test_a_clock_that_jumps_ends_nothing_early(tmp_path: Path, capsys: pytest.Ca
         assert ask(server, "PUT", soon, {"stream-expires-at": at(2)}) == 201
         late = time.monotonic() + 30
         while ask(server, "HEAD", soon) == 200:
-            assert time.monotonic() < late, "what is due does end, once the clock is right again"
+            assert time.monotonic() < late, "a stream did not expire after the clock was corrected"

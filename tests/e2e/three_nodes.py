@@ -1,4 +1,4 @@
-"""Three nodes of one cluster, each a process of its own that a test starts and ends by itself."""
+"""A three-node cluster whose processes a test can start and stop individually."""
 
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,7 +15,13 @@ NAMES = ("n1", "n2", "n3")
 def three(
     folder: Path, special: Mapping[str, Server] | None = None, more: Sequence[str] = ()
 ) -> Iterator[dict[str, Server]]:
-    """By name, ready; none is left. ``special``: those that are not just in a folder of their own; ``more`` words."""
+    """Start three nodes, yield them by name once they are ready, and kill them on exit.
+
+    Args:
+        folder: The parent of the nodes' directories.
+        special: Servers to use instead of the default ones, by name.
+        more: Additional command-line arguments for every node.
+    """
     servers = {name: (special or {}).get(name) or Server(folder / name) for name in NAMES}
     members = ",".join(f"{name}={LOOPBACK}:{server.ports['peer']}" for name, server in servers.items())
     for name, server in servers.items():

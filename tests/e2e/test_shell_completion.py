@@ -1,4 +1,4 @@
-"""Completion in shells that are not on every machine: zsh and fish themselves. (Bash: ``tests/client``.)"""
+"""Tests of shell completion in real zsh and fish. Bash is covered in ``tests/client``."""
 
 import shutil
 import subprocess
@@ -13,7 +13,10 @@ pytestmark = pytest.mark.nightly(part="docs")
 
 
 def written(folder: Path, shell: str) -> str:
-    """The script; this fails where the shell is missing: skipping would hide that nobody ever tried it."""
+    """Write the completion script and return its path.
+
+    Fail if the shell is missing, because a skip would hide that the test never runs.
+    """
     assert shutil.which(shell), f"needs {shell}: apt-get install -y {shell}"
     file = folder / f"completion.{shell}"
     file.write_text(generate_script(main.build_parser(), shell), encoding="utf-8")
@@ -30,7 +33,7 @@ def test_zsh_registers_both_program_names(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "words"),
+    ("line", "expected"),
     [
         ("durable-streams ", sorted(main.build_parser().commands)),
         ("durable-streams-cluster admin st", ["status"]),
@@ -40,8 +43,8 @@ def test_zsh_registers_both_program_names(tmp_path: Path) -> None:
         ("durable-streams gateway --wor", ["--workers"]),
     ],
 )
-def test_fish_offers(tmp_path: Path, line: str, words: list[str]) -> None:
+def test_fish_offers(tmp_path: Path, line: str, expected: list[str]) -> None:
     command = ["fish", "--no-config", "-c", f"source {written(tmp_path, 'fish')}; complete -C '{line}'"]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert done.stderr == ""
-    assert sorted(row.partition("\t")[0] for row in done.stdout.splitlines()) == words
+    assert sorted(row.partition("\t")[0] for row in done.stdout.splitlines()) == expected

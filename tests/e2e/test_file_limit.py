@@ -1,4 +1,4 @@
-"""A process that may open few files: it says so, keeps to it, and never runs out of them for the store."""
+"""Tests of a node with a low open file limit. It caps connections so that the store always has descriptors."""
 
 import contextlib
 import http.client
@@ -14,12 +14,12 @@ from tests.support.server_process import LOOPBACK, NotReadyError, Server, runnin
 pytestmark = pytest.mark.nightly(part="e2e")
 
 FEW = 1024
-"""What shells, and containers, often allow."""
+"""A common default in shells and containers."""
 TEXT = {"content-type": "text/plain"}
 
 
 class LimitedServer(Server):
-    """A node whose soft and hard limits are low."""
+    """A node with low soft and hard limits on open files."""
 
     def __init__(self, folder: Path, files: int, *arguments: str) -> None:
         super().__init__(folder, arguments)
@@ -31,7 +31,7 @@ class LimitedServer(Server):
 
 @pytest.fixture
 def clients() -> Iterator[list[http.client.HTTPConnection]]:
-    """Connections that the test opens: this process needs as many files."""
+    """Raise this process's open file limit, and yield a list of connections to close after the test."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (before[1], before[1]))
     opened: list[http.client.HTTPConnection] = []
@@ -56,7 +56,7 @@ def ask(client: http.client.HTTPConnection, method: str, body: bytes = b"") -> i
 
 
 def refused(server: Server) -> bool:
-    """Whether a connection more gets 503, or is closed at once."""
+    """Return whether a new connection gets 503 or is closed immediately."""
     client = http.client.HTTPConnection(LOOPBACK, server.ports["http"], timeout=30)
     with contextlib.closing(client):
         try:
@@ -82,7 +82,7 @@ def test_as_many_connections_as_fit_and_the_store_goes_on(
         events = reader.getresponse()
         for _ in range(142 - 2):
             assert ask(connect(server, clients), "HEAD") == 200
-        for number in range(1200):  # more than all the files that it may open
+        for number in range(1200):  # More than the open file limit.
             assert refused(server)
             if number % 100 == 0:
                 assert ask(writer, "POST", b"%d\n" % number) == 204
@@ -92,7 +92,7 @@ def test_as_many_connections_as_fit_and_the_store_goes_on(
         assert len(open_files(server.process.pid)) < FEW
         for client in clients:
             client.close()
-        until(lambda: not refused(server), "connections are taken again")
+        until(lambda: not refused(server), "the node did not resume accepting connections")
         assert "failed to accept" not in server.process.errors
 
 
@@ -109,7 +109,7 @@ def test_too_few_for_any_use(tmp_path: Path) -> None:
 def test_without_descriptors_connections_wait_and_those_there_go_on(
     clients: list[http.client.HTTPConnection],
 ) -> None:
-    """The plan does not let it come to that; a machine without any (ENFILE), or a limit set later, does."""
+    """The connection cap normally prevents this, but ENFILE or a limit that is lowered at run time can cause it."""
     with running_server("--in-memory") as server:
         assert server.process is not None
         process = server.process
@@ -128,7 +128,7 @@ def test_without_descriptors_connections_wait_and_those_there_go_on(
             errors[:] = [line for line in process.errors.splitlines() if "accept" in line]
             return bool(errors)
 
-        until(waiting, "it says that it cannot accept")
+        until(waiting, "the node did not log the accept failure")
         for _ in range(1000):
             assert ask(there, "POST", b"x") == 204
         assert waiting()
