@@ -35,7 +35,7 @@ def voting(server: Server) -> int:
 
 def test_it_is_found_out_marked_and_replaced_and_nothing_is_lost(tmp_path: Path) -> None:
     with three(tmp_path) as servers:
-        until(lambda: any("leader: leader" in readiness(each) for each in servers.values()), "no leader was elected")
+        until(lambda: any("leader: leader" in readiness(node) for node in servers.values()), "no leader was elected")
         old = next(each for each in servers.values() if "leader: follower" in readiness(each))
         others = [each for each in servers.values() if each is not old]
         httpx.put(others[0].stream("s"), headers=TEXT, content="1;").raise_for_status()
@@ -100,7 +100,7 @@ def test_an_image_from_before_there_were_others_is_found_out_too(tmp_path: Path)
         until(lambda: voting(first) == 3, "the new nodes were not promoted to voters")
         httpx.post(first.stream("s"), headers=TEXT, content="2;").raise_for_status()
         first.kill()
-        until(lambda: any("leader: leader" in readiness(each) for each in others), "no leader was elected")
+        until(lambda: any("leader: leader" in readiness(node) for node in others), "no leader was elected")
         shutil.rmtree(first.folder / "data")
         (first.folder / "copy").rename(first.folder / "data")
         # Prevent the node from recording the peers that contact it. Otherwise the result would depend on timing.
