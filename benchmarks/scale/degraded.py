@@ -7,7 +7,7 @@ from pathlib import Path
 from benchmarks.loadgen.wrk import LoadError, wrk
 from benchmarks.scale.results import Lines, compared, line
 from tests.robustness.chaos.cluster import Cluster, Node
-from tests.robustness.chaos.worlds import Networks
+from tests.robustness.chaos.environments import Networks
 from tests.robustness.crash.wire import Connection
 from tests.robustness.power_loss.shim import Kind, Rule, Shim
 from tests.support.server_process import ROOT

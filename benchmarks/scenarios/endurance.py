@@ -22,7 +22,7 @@ from benchmarks.loadgen import pipelined
 from benchmarks.scenarios.soak import disk_mib
 from tests.robustness.chaos import members
 from tests.robustness.chaos.cluster import START_LIMIT, Cluster
-from tests.robustness.chaos.worlds import World
+from tests.robustness.chaos.environments import World
 from tests.robustness.crash.wire import Connection
 from tests.support.server_process import resident_mb
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from benchmarks.loadgen.open_loop import KIND, Pace
 from tests.robustness.chaos import members
 from tests.robustness.chaos.cluster import Cluster, Node
-from tests.robustness.chaos.worlds import World
+from tests.robustness.chaos.environments import World
 from tests.robustness.crash.wire import Connection
 from tests.support.server_process import most_resident_mb, resident_mb
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from tests.mutation.bugs import PATCHES, POWER_LOSS, SOURCE_ROOTS, Detector, plant
-from tests.robustness.power_loss.lives import attack
+from tests.robustness.power_loss.runner import attack
 from tests.support.server_process import ROOT
 
 SEARCHED_TESTS: Final = {

@@ -33,7 +33,7 @@ MINORS = ("3.11", "3.12", "3.13", "3.14")
 
 
 class Installer(NamedTuple):
-    """How one tool makes an environment and installs into it."""
+    """A tool (pip or uv) that creates virtual environments and installs packages into them."""
 
     name: str
 
@@ -50,7 +50,7 @@ class Installer(NamedTuple):
 
 
 class Installed(Server):
-    """A server that runs from an environment, not from this repository."""
+    """A server that runs from a virtual environment instead of this repository."""
 
     def __init__(self, folder: Path, place: Path) -> None:
         super().__init__(folder)
@@ -65,12 +65,12 @@ class Installed(Server):
 
 
 def outside() -> dict[str, str]:
-    """The environment of a program that knows nothing of this repository."""
+    """Return the environment variables without those that point to this repository."""
     return {name: value for name, value in clean_environment().items() if name not in {"PYTHONPATH", "VIRTUAL_ENV"}}
 
 
 def run(*command: str | Path, code: int = 0) -> str:
-    """Run to the end, away from the repository; answers all it printed."""
+    """Run a command outside the repository, check its exit code, and return its combined output."""
     done = subprocess.run(
         [str(word) for word in command],
         cwd="/",
@@ -82,7 +82,7 @@ def run(*command: str | Path, code: int = 0) -> str:
         timeout=300,
         check=False,
     )
-    assert done.returncode == code, f"{' '.join(map(str, command))}\nended with {done.returncode}:\n{done.stdout}"
+    assert done.returncode == code, f"{' '.join(map(str, command))}\nexited with code {done.returncode}:\n{done.stdout}"
     return done.stdout
 
 
@@ -93,7 +93,7 @@ def uv() -> Path:
 
 
 def pythons() -> Iterator[tuple[str, Path]]:
-    """One interpreter for each minor version, first from PATH, then where version managers keep theirs."""
+    """Yield one interpreter per minor version, searching PATH first and then version managers' directories."""
     managed = ((".pyenv", "versions"), (".local", "share", "uv", "python"), (".asdf", "installs", "python"))
     folders = [Path(folder) for folder in os.environ.get("PATH", "").split(os.pathsep) if folder]
     for place in managed:
@@ -121,7 +121,7 @@ def combinations() -> Iterator[object]:
 
 @pytest.fixture(scope="module")
 def archives(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """The sdist, and the wheel that is built from it."""
+    """Build the sdist, and the wheel from the sdist."""
     place = tmp_path_factory.mktemp("dist")
     run(uv(), "build", "--quiet", "--out-dir", place, ROOT)
     (wheel,), (sdist,) = place.glob("*.whl"), place.glob("*.tar.gz")
@@ -129,7 +129,7 @@ def archives(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 
 def shipped() -> set[str]:
-    """The files of the repository that lie in a package."""
+    """Return the repository files that belong to a distributed package."""
     listed = subprocess.run(
         ["git", "ls-files", "--cached", "--others", "--exclude-standard", *PACKAGES],
         cwd=ROOT,
@@ -172,7 +172,7 @@ def test_install_and_serve(python: Path, archive: str, tool: str, archives: dict
 
 
 def check_base(place: Path) -> None:
-    """Without the extra: the SDK and the command, none of the node's libraries, and word of what to install."""
+    """Check the install without the extra: the SDK and CLI work, and ``serve`` names the missing extra."""
     version = re.escape(version_of(place))
     for command in ("durable-streams", "durable-streams-cluster"):
         assert re.search(rf"\b{version}\b", run(place / "bin" / command, "--version"))
@@ -181,10 +181,10 @@ def check_base(place: Path) -> None:
         assert "Traceback" not in said
     probe = "import sys, durable_streams_client; print([name for name in sys.modules if 'cluster' in name])"
     assert run(place / "bin" / "python", "-W", "error", "-c", probe).strip() == "[]"
-    # What is only for tests says the same, and imports no pytest.
+    # The testing module gives the same hint and does not import pytest.
     probe = "from durable_streams_client import testing; testing.running_node().__enter__()"
     assert f"pip install '{DISTRIBUTION}[cluster]'" in run(place / "bin" / "python", "-c", probe, code=1)
-    # Generated code refuses runtimes older than its generator; what the SDK asks for must be enough.
+    # Generated code rejects runtimes older than its generator, so the SDK's minimum versions must suffice.
     run(place / "bin" / "python", "-W", "error", "-c", "import durable_streams_proto.v1.streams_pb2_grpc")
     probe = "import importlib.metadata as m; print(sorted(d.name.lower() for d in m.distributions()))"
     names = run(place / "bin" / "python", "-c", probe)
@@ -192,7 +192,7 @@ def check_base(place: Path) -> None:
 
 
 def check_fixtures(place: Path, tests: Path) -> None:
-    """Pytest finds the fixtures by itself, and they work."""
+    """Check that pytest discovers the plugin's fixtures and that they work."""
     body = (
         "    assert durable_streams_node.url.startswith('http://') and durable_streams_prefix.startswith('test_it-')\n"
     )
@@ -207,7 +207,7 @@ def version_of(place: Path) -> str:
 
 
 def check_serves(server: Server) -> None:
-    """A node starts, takes a stream, gives it back, and ends with 0 when it is asked to."""
+    """Check that a node starts, stores and returns a stream, and exits with code 0 on SIGTERM."""
     open_url = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
     text = {"Content-Type": "text/plain"}
     with running(server):

@@ -1,1 +1,1 @@
-"""Chaos: a cluster of real processes under load, faults that somebody might meet, and a checker of what was told."""
+"""Chaos tests: inject faults into a real cluster under load, then check the history that clients recorded."""

@@ -1,6 +1,7 @@
-"""``python -m tests.robustness.chaos --kind kill,pause --minutes 5``: faults under load, a history, and a verdict.
+"""Inject faults into a cluster under load and check the recorded history.
 
-Exit code 1 when something was promised and not kept; then history and data stay in the folder.
+Example: ``python -m tests.robustness.chaos --kind kill,pause --minutes 5``. If a guarantee is violated, the exit code
+is 1, and the history and data directories are kept.
 """
 
 import argparse
@@ -18,23 +19,23 @@ from tests.robustness.chaos.run import HEADER, Verdict, run
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.robustness.chaos", description=__doc__)
-    parser.add_argument("--kind", default="kill,pause,term", help=f"some of: {', '.join(KINDS)}; or all")
-    parser.add_argument("--minutes", type=float, default=5.0, help="of all kinds together")
-    parser.add_argument("--times", type=int, default=0, help="faults of each kind, in place of --minutes")
+    parser.add_argument("--kind", default="kill,pause,term", help=f"comma-separated list of {', '.join(KINDS)}; or all")
+    parser.add_argument("--minutes", type=float, default=5.0, help="total duration, divided among the kinds")
+    parser.add_argument("--times", type=int, default=0, help="number of faults per kind; overrides --minutes")
     parser.add_argument("--nodes", type=int, default=3, choices=[3, 5])
-    parser.add_argument("--seed", default=secrets.token_hex(4), help="repeats a run's choices, not its timing")
-    parser.add_argument("--folder", type=Path, help="where histories and data are; they stay there")
+    parser.add_argument("--seed", default=secrets.token_hex(4), help="replay a run's random choices (not its timing)")
+    parser.add_argument("--folder", type=Path, help="directory for histories and data; kept after the run")
     options = parser.parse_args()
     chosen = list(ALL) if options.kind == "all" else options.kind.split(",")
-    if unknown := [each for each in chosen if each not in KINDS]:
-        parser.error(f"no kind is named {', '.join(unknown)}; there are: {', '.join(KINDS)}")
+    if unknown := [name for name in chosen if name not in KINDS]:
+        parser.error(f"unknown kind {', '.join(unknown)}; choose from: {', '.join(KINDS)}")
     folder = options.folder or Path(tempfile.mkdtemp(prefix="chaos-"))
     print(f"--kind {','.join(chosen)} --nodes {options.nodes} --seed {options.seed} --folder {folder}", flush=True)
-    # Ended from outside, it leaves no process and no network behind either.
+    # Turn SIGTERM into SystemExit, so that cleanup still removes the processes and network namespaces.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     verdicts: list[Verdict] = []
     reasons = {name: KINDS[name].world.missing() for name in chosen}
-    for name in (each for each in chosen if not reasons[each]):
+    for name in (name for name in chosen if not reasons[name]):
         print(f"\n{name}", flush=True)
         seconds = options.minutes * 60 / len(chosen)
         verdicts.append(
@@ -57,12 +58,16 @@ def main() -> int:
     for name, reason in reasons.items():
         if reason:
             print(f"| {name} | did not run: {reason} |")
-    wrong = [f"{each.kind}: {what}" for each in verdicts for what in (*each.wrong, *each.other, *each.late)]
-    for each in wrong[:100]:
-        print(f"- {each}")
+    wrong = [
+        f"{verdict.kind}: {violation}"
+        for verdict in verdicts
+        for violation in (*verdict.wrong, *verdict.other, *verdict.late)
+    ]
+    for violation in wrong[:100]:
+        print(f"- {violation}")
     if not wrong and options.folder is None:
         shutil.rmtree(folder)
-    print("KEPT" if not wrong else f"BROKEN: see {folder}")
+    print("PASSED" if not wrong else f"FAILED: see {folder}")
     return int(bool(wrong))
 
 

@@ -1,24 +1,25 @@
-"""Nodes that come and go for good: disks that are lost, clusters that grow and shrink, members that are replaced."""
+"""Membership faults: lost disks, scaling up and down, and member replacement."""
 
 import asyncio
 import signal
 
 from tests.robustness.chaos import members
 from tests.robustness.chaos.cluster import Node
+from tests.robustness.chaos.context import Scene
+from tests.robustness.chaos.monitor import Injection
 from tests.robustness.chaos.processes import BETWEEN
-from tests.robustness.chaos.pulse import Injection
-from tests.robustness.chaos.scene import Scene
 
 
 async def wipe(scene: Scene) -> None:
-    """A minority loses its disks and comes back by the same command, while as many others lag: stopped, or killed.
+    """Wipe the disks of a minority and restart it with the same command, while another minority is down.
 
-    Where too few are left, appends wait for those that lag: the pause begins when they are let go on.
+    The other minority is paused or killed, so it lags. If no quorum remains, appends must wait for the lagging nodes.
+    In that case the outage is measured from the moment they are resumed.
     """
     nodes, most = scene.cluster.nodes, (len(scene.cluster.nodes) - 1) // 2
     lag, lost = scene.chance.randint(1, most), scene.chance.randint(1, most)
     leader = await scene.cluster.leader()
-    # One of two times the leader is among them, as one that lags or as one that is wiped.
+    # If the leader was not picked, include it half of the time, either as a lagging or as a wiped node.
     chosen = scene.chance.sample(nodes, lag + lost)
     if leader not in chosen and scene.chance.random() < 0.5:
         chosen[scene.chance.randrange(lag + lost)] = leader
@@ -26,7 +27,7 @@ async def wipe(scene: Scene) -> None:
     killed = scene.chance.random() < 0.5
     injection = scene.pulse.inject("wipe", [node.name for node in chosen])
     away, gone = (" and ".join(node.name for node in those) for those in (lagging, wiped))
-    injection.note = f"({away} {'killed' if killed else 'stopped'} before, {gone} wiped)"
+    injection.note = f"({away} {'killed' if killed else 'paused'} first, {gone} wiped)"
     for node in lagging:
         await _away(scene, node, killed=killed)
     await scene.writable(injection)
@@ -55,7 +56,7 @@ async def _away(scene: Scene, node: Node, *, killed: bool) -> None:
 
 
 async def _lose(scene: Scene, nodes: list[Node]) -> None:
-    """Kill, and empty their directories."""
+    """Kill the nodes and delete their data directories."""
     for node in nodes:
         node.signal(signal.SIGKILL)
     for node in nodes:
@@ -64,7 +65,7 @@ async def _lose(scene: Scene, nodes: list[Node]) -> None:
 
 
 async def tour(scene: Scene) -> None:
-    """Two nodes more, or two fewer: 1, 3, 5, 3, 1, and again."""
+    """Add or remove two nodes, so that the cluster size cycles through 1, 3, 5, 3, 1."""
     world, here = scene.growing, len(scene.cluster.nodes)
     if here in {1, world.most}:
         world.rises = here == 1
@@ -72,32 +73,32 @@ async def tour(scene: Scene) -> None:
 
 
 async def _grow(scene: Scene) -> None:
-    """By ``serve --join``: two at once, or one after the other."""
+    """Add two nodes with ``serve --join``, concurrently or sequentially."""
     world, here = scene.growing, len(scene.cluster.nodes)
     free = [node for node in (*world.nodes, *world.spares) if node not in scene.cluster.nodes]
     chosen = scene.chance.sample(free, 2)
     together = scene.chance.random() < 0.5
     injection = scene.pulse.inject(f"grow {here} to {here + 2}", [node.name for node in chosen])
-    injection.note = "both at once" if together else "one after the other"
+    injection.note = "concurrently" if together else "sequentially"
     for group in [chosen] if together else [[each] for each in chosen]:
         await members.join(scene.cluster, *group)
     await _calm(scene, injection)
 
 
 async def _shrink(scene: Scene) -> None:
-    """By ``admin remove``: the leader and another one, whichever comes first."""
+    """Remove the leader and one follower with ``admin remove``, in random order."""
     here, leader = len(scene.cluster.nodes), await scene.cluster.leader()
     chosen = [leader, await scene.cluster.follower(scene.chance.choice)]
     scene.chance.shuffle(chosen)
     injection = scene.pulse.inject(f"shrink {here} to {here - 2}", [node.name for node in chosen])
-    injection.note = f"({leader.name} led)"
+    injection.note = f"({leader.name} was leader)"
     for node in chosen:
         await _let_go(scene, node)
     await _calm(scene, injection)
 
 
 async def _let_go(scene: Scene, node: Node) -> None:
-    """Removed for good: then its process is ended, and its directory deleted."""
+    """Remove a node from the membership, stop it, and delete its data directory."""
     await members.remove(scene.cluster, node)
     await scene.wait(scene.chance.choice([0.0, 1.0]))
     node.signal(signal.SIGTERM)
@@ -106,10 +107,10 @@ async def _let_go(scene: Scene, node: Node) -> None:
 
 
 async def replace_in_its_place(scene: Scene) -> None:
-    """Each node in turn is ended or killed, and an empty one joins under its name, at its addresses."""
-    node = scene.cluster.nodes[0]  # Who came last is last: each has its turn.
+    """Stop or kill the oldest member, then join an empty node with the same name and addresses."""
+    node = scene.cluster.nodes[0]  # Joining nodes are appended to the list, so every node is eventually replaced.
     asked = scene.chance.random() < 0.5
-    injection = scene.pulse.inject("replace in its place", [node.name])
+    injection = scene.pulse.inject("replace in place", [node.name])
     injection.note = "SIGTERM" if asked else "SIGKILL"
     node.signal(signal.SIGTERM if asked else signal.SIGKILL)
     await scene.ended(node, 0 if asked else -signal.SIGKILL)
@@ -120,13 +121,13 @@ async def replace_in_its_place(scene: Scene) -> None:
 
 
 async def replace_by_another(scene: Scene) -> None:
-    """One more joins under a new name, then the old one is removed: no majority ever lacks a voter."""
+    """Add a node under a new name, then remove the oldest member, so that no voter is ever missing."""
     node, name = scene.cluster.nodes[0], scene.changing.new_name()
     spare = next(each for each in (*scene.changing.nodes, *scene.changing.spares) if each not in scene.cluster.nodes)
     spare.name = name
-    injection = scene.pulse.inject("replace by another", [node.name, name])
+    injection = scene.pulse.inject("replace with a new member", [node.name, name])
     leads = await scene.cluster.leader() is node
-    injection.note = f"by {name}{', leads' if leads else ''}"
+    injection.note = f"with {name}{', was leader' if leads else ''}"
     await members.join(scene.cluster, spare)
     await _let_go(scene, node)
     await _calm(scene, injection)

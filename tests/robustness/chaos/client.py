@@ -1,5 +1,8 @@
-"""A small HTTP/1.1 client on raw connections. It never sends anything twice, and tells what was not sent from what may
-have arrived: that decides what became of a request that got no answer."""
+"""A minimal HTTP/1.1 client for the chaos workload.
+
+It never retries, and it distinguishes requests that were not sent from requests that may have arrived. The history
+needs that distinction to classify a request that got no response.
+"""
 
 import asyncio
 import json
@@ -8,11 +11,11 @@ from typing import NamedTuple
 
 
 class NotSentError(Exception):
-    """No connection was made: the request did not leave."""
+    """The connection failed, so the request was not sent."""
 
 
 class BrokenError(Exception):
-    """The connection ended, or the time was up, before a whole answer."""
+    """The connection closed or timed out before the response was complete."""
 
 
 class Answer(NamedTuple):
@@ -38,7 +41,7 @@ class Answer(NamedTuple):
 
 
 class _Link(asyncio.Protocol):
-    """One connection: what came and was not used yet, and somebody who waits for more."""
+    """A connection with a receive buffer and at most one waiting reader."""
 
     def __init__(self) -> None:
         self.buffer = bytearray()
@@ -68,21 +71,25 @@ class _Link(asyncio.Protocol):
             self._waiter.set_result(None)
 
     async def more(self, until: float) -> None:
-        """Wait for more bytes. Raises BrokenError when none can come, or ``until`` (of the loop's clock) has passed."""
+        """Wait for more bytes.
+
+        Raises:
+            BrokenError: The connection is closed, or the deadline (in event loop time) has passed.
+        """
         if self.ended:
-            raise BrokenError("the connection ended")
+            raise BrokenError("connection closed")
         loop = asyncio.get_running_loop()
         self._waiter = loop.create_future()
         timer = loop.call_at(until, _expire, self._waiter)
         try:
             await self._waiter
         except TimeoutError:
-            raise BrokenError("no answer in time") from None
+            raise BrokenError("response timed out") from None
         finally:
             timer.cancel()
 
     async def until(self, mark: bytes, until: float) -> bytes:
-        """Everything up to and with ``mark``."""
+        """Read up to and including ``mark``."""
         seen = 0
         while (at := self.buffer.find(mark, seen)) < 0:
             seen = max(0, len(self.buffer) - len(mark))
@@ -106,7 +113,7 @@ def _expire(waiter: asyncio.Future[None]) -> None:
 
 
 class Connection:
-    """One keep-alive connection, opened again when it has ended. Requests go one after another."""
+    """A keep-alive connection for sequential requests. It reconnects after it has been closed."""
 
     CONNECT_S = 1.0
 
@@ -115,12 +122,17 @@ class Connection:
         self._host = f"{host}:{port}".encode()
         self._link: _Link | None = None
         self.told_to_close = False
-        """The last answer said that the connection ends: the node drains."""
+        """Whether the last response had ``Connection: close``, which means that the node is draining."""
 
     async def request(
         self, method: str, target: str, headers: dict[str, str] | None = None, body: bytes = b"", *, limit: float
     ) -> Answer:
-        """Send one request and get its whole answer, within ``limit`` seconds. Raises NotSentError, BrokenError."""
+        """Send a request and read the complete response within ``limit`` seconds.
+
+        Raises:
+            NotSentError: The request was not sent.
+            BrokenError: The outcome is unknown.
+        """
         until = asyncio.get_running_loop().time() + limit
         link = await self._send(method, target, headers or {}, body)
         try:
@@ -135,9 +147,15 @@ class Connection:
         return Answer(status, told, content)
 
     async def stream(self, target: str, *, limit: float) -> AsyncIterator[Answer]:
-        """Send a GET; its head, then each piece of its body as it comes. ``limit``: seconds between two pieces.
+        """Send a GET and yield the response head, then each chunk of the body as it arrives.
 
-        Raises NotSentError; BrokenError when it ends without its proper end.
+        Args:
+            target: The request target.
+            limit: Maximum time between two chunks, in seconds.
+
+        Raises:
+            NotSentError: The request was not sent.
+            BrokenError: The response was truncated or timed out.
         """
         loop = asyncio.get_running_loop()
         link = await self._send("GET", target, {}, b"")
@@ -192,7 +210,7 @@ class Connection:
         elif b"content-length" in told:
             yield await link.exactly(int(told[b"content-length"]), until or loop.time() + idle)
         else:
-            raise BrokenError(f"an answer without a length: {told}")
+            raise BrokenError(f"response has no length: {told}")
 
     def close(self) -> None:
         if self._link is not None and self._link.transport is not None:

@@ -1,9 +1,9 @@
 /*
- * Moves the wall clock of a process (LD_PRELOAD), by as many seconds as a small file says that both sides map: CLOCK_FILE
- * holds a signed 64-bit integer. Steady clocks are left alone. libfaketime does this too, and more; it takes most of a
- * node's speed with it.
+ * An LD_PRELOAD library that shifts the wall clock of a process. CLOCK_FILE names a file that the test and the process
+ * both map; it holds the offset in seconds as a signed 64-bit integer. Monotonic clocks are unchanged. libfaketime can
+ * do the same, but it costs a node most of its throughput.
  *
- * A wait until a moment of the wall clock is moved back before the kernel sees it: its own clock does not jump.
+ * The kernel's clock is not shifted, so absolute wall-clock deadlines are converted back before they reach it.
  */
 
 #define _GNU_SOURCE
@@ -23,22 +23,22 @@
 #include <unistd.h>
 
 #define EXPORT __attribute__((visibility("default")))
-#define SINCE_BOOT 1000000000 /* no steady clock shows more seconds, and every wall clock does */
+#define MAX_MONOTONIC_S 1000000000 /* Monotonic clocks are always below this value, and wall clocks above it. */
 
 static volatile int64_t *offset;
 
-static void *next_of(const char *name, const char *version)
+static void *resolve_next(const char *name, const char *version)
 {
-    void *found = version ? dlvsym(RTLD_NEXT, name, version) : dlsym(RTLD_NEXT, name);
-    if (found == NULL)
+    void *symbol = version ? dlvsym(RTLD_NEXT, name, version) : dlsym(RTLD_NEXT, name);
+    if (symbol == NULL)
         abort();
-    return found;
+    return symbol;
 }
 
 #define NEXT(name, version)                                                                                            \
     static __typeof__(name) *next;                                                                                     \
     if (next == NULL)                                                                                                  \
-        next = (__typeof__(name) *)next_of(#name, version);
+        next = (__typeof__(name) *)resolve_next(#name, version);
 
 __attribute__((constructor)) static void set_up(void)
 {
@@ -46,24 +46,24 @@ __attribute__((constructor)) static void set_up(void)
     if (path == NULL)
         return;
     int fd = open(path, O_RDONLY | O_CLOEXEC);
-    void *at = fd < 0 ? MAP_FAILED : mmap(NULL, sizeof *offset, PROT_READ, MAP_SHARED, fd, 0);
-    if (at == MAP_FAILED)
+    void *mapping = fd < 0 ? MAP_FAILED : mmap(NULL, sizeof *offset, PROT_READ, MAP_SHARED, fd, 0);
+    if (mapping == MAP_FAILED)
         abort();
     close(fd);
-    offset = at;
+    offset = mapping;
 }
 
-static int64_t ahead(void)
+static int64_t offset_s(void)
 {
     return offset ? *offset : 0;
 }
 
-static struct timespec kernels(const struct timespec *until)
+static struct timespec to_kernel_time(const struct timespec *deadline)
 {
-    struct timespec moved = *until;
-    if (moved.tv_sec > SINCE_BOOT)
-        moved.tv_sec -= ahead();
-    return moved;
+    struct timespec shifted = *deadline;
+    if (shifted.tv_sec > MAX_MONOTONIC_S)
+        shifted.tv_sec -= offset_s();
+    return shifted;
 }
 
 EXPORT int clock_gettime(clockid_t clock, struct timespec *now)
@@ -71,7 +71,7 @@ EXPORT int clock_gettime(clockid_t clock, struct timespec *now)
     NEXT(clock_gettime, NULL)
     int failed = next(clock, now);
     if (!failed && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE))
-        now->tv_sec += ahead();
+        now->tv_sec += offset_s();
     return failed;
 }
 
@@ -96,55 +96,55 @@ EXPORT time_t time(time_t *now)
 }
 
 EXPORT int pthread_cond_timedwait(pthread_cond_t *restrict condition, pthread_mutex_t *restrict mutex,
-                                  const struct timespec *restrict until)
+                                  const struct timespec *restrict deadline)
 {
     NEXT(pthread_cond_timedwait, "GLIBC_2.3.2")
-    struct timespec moved = kernels(until);
-    return next(condition, mutex, &moved);
+    struct timespec shifted = to_kernel_time(deadline);
+    return next(condition, mutex, &shifted);
 }
 
 EXPORT int pthread_cond_clockwait(pthread_cond_t *restrict condition, pthread_mutex_t *restrict mutex, clockid_t clock,
-                                  const struct timespec *restrict until)
+                                  const struct timespec *restrict deadline)
 {
     NEXT(pthread_cond_clockwait, NULL)
-    struct timespec moved = kernels(until);
-    return next(condition, mutex, clock, &moved);
+    struct timespec shifted = to_kernel_time(deadline);
+    return next(condition, mutex, clock, &shifted);
 }
 
-EXPORT int pthread_mutex_timedlock(pthread_mutex_t *restrict mutex, const struct timespec *restrict until)
+EXPORT int pthread_mutex_timedlock(pthread_mutex_t *restrict mutex, const struct timespec *restrict deadline)
 {
     NEXT(pthread_mutex_timedlock, NULL)
-    struct timespec moved = kernels(until);
-    return next(mutex, &moved);
+    struct timespec shifted = to_kernel_time(deadline);
+    return next(mutex, &shifted);
 }
 
-EXPORT int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict until)
+EXPORT int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict deadline)
 {
     NEXT(sem_timedwait, NULL)
-    struct timespec moved = kernels(until);
-    return next(semaphore, &moved);
+    struct timespec shifted = to_kernel_time(deadline);
+    return next(semaphore, &shifted);
 }
 
-EXPORT int sem_clockwait(sem_t *restrict semaphore, clockid_t clock, const struct timespec *restrict until)
+EXPORT int sem_clockwait(sem_t *restrict semaphore, clockid_t clock, const struct timespec *restrict deadline)
 {
     NEXT(sem_clockwait, NULL)
-    struct timespec moved = kernels(until);
-    return next(semaphore, clock, &moved);
+    struct timespec shifted = to_kernel_time(deadline);
+    return next(semaphore, clock, &shifted);
 }
 
 EXPORT long syscall(long number, ...)
 {
     NEXT(syscall, NULL)
-    va_list more;
-    long given[6];
-    va_start(more, number);
-    for (int each = 0; each < 6; each++)
-        given[each] = va_arg(more, long);
-    va_end(more);
-    struct timespec moved;
-    if (number == SYS_futex && (given[1] & FUTEX_CMD_MASK) == FUTEX_WAIT_BITSET && given[3] != 0) {
-        moved = kernels((const struct timespec *)given[3]);
-        given[3] = (long)&moved;
+    va_list ap;
+    long args[6];
+    va_start(ap, number);
+    for (int i = 0; i < 6; i++)
+        args[i] = va_arg(ap, long);
+    va_end(ap);
+    struct timespec shifted;
+    if (number == SYS_futex && (args[1] & FUTEX_CMD_MASK) == FUTEX_WAIT_BITSET && args[3] != 0) {
+        shifted = to_kernel_time((const struct timespec *)args[3]);
+        args[3] = (long)&shifted;
     }
-    return next(number, given[0], given[1], given[2], given[3], given[4], given[5]);
+    return next(number, args[0], args[1], args[2], args[3], args[4], args[5]);
 }

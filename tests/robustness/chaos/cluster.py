@@ -1,4 +1,4 @@
-"""Three or five nodes as processes of their own, and what can be done to each."""
+"""A cluster of node processes, with process control and leader tracking."""
 
 import asyncio
 import os
@@ -15,7 +15,7 @@ START_LIMIT = 60.0
 
 
 class Node(Server):
-    """One node; ``prefix`` are words before its command, ``extra`` what its environment has beside."""
+    """A node process. ``prefix`` is prepended to its command line, and ``extra`` is added to its environment."""
 
     def __init__(self, folder: Path, name: str, host: str = LOOPBACK, prefix: Sequence[str] = ()) -> None:
         super().__init__(folder)
@@ -25,12 +25,12 @@ class Node(Server):
         self.extra: dict[str, str] = {}
         self.members = ""
         self.join = ""
-        """Peer listeners of a cluster that it joins, in place of beginning one with ``members``."""
+        """Peer addresses for ``--join``. If empty, the node bootstraps a cluster from ``members``."""
         self.paused = False
         self.wanted = False
-        """Whether it should run: it was started, and nothing here ended it since."""
+        """Whether the node should be running: the harness started it and has not terminated it since."""
         self.module: tuple[str, ...] = ("durable_streams_client.cli",)
-        """What is run: a module, and words before ``serve``."""
+        """The module to run, followed by any arguments that precede ``serve``."""
         self.data = folder / "data"
 
     def command(self) -> list[str]:
@@ -72,19 +72,19 @@ class Node(Server):
 
 
 class Cluster:
-    """The nodes, who leads them, and every change of that."""
+    """The member nodes and the leader changes observed so far."""
 
     def __init__(self, nodes: Sequence[Node], now: Callable[[], float]) -> None:
         self.nodes = list(nodes)
-        """Those that belong; faults may change it."""
+        """The current members. Membership faults modify this list."""
         self._now = now
         members = ",".join(f"{node.name}={node.host}:{node.ports['peer']}" for node in nodes)
         for node in nodes:
             node.members = members if len(nodes) > 1 else ""
         self.terms: dict[int, str] = {}
-        """Every term that had a leader, as far as was seen, and who it was."""
+        """The leader's name for each term in which a leader was observed."""
         self.changes: list[tuple[float, int, str]] = []
-        """When which term was first seen led by whom."""
+        """The first observation of each term's leader, as (time, term, leader)."""
 
     def named(self, name: str) -> Node:
         return next(node for node in self.nodes if node.name == name)
@@ -93,52 +93,52 @@ class Cluster:
         await asyncio.gather(*(asyncio.to_thread(node.start, START_LIMIT) for node in self.nodes))
 
     async def restart(self, *nodes: Node) -> None:
-        """Start those that do not run, all at once; returns when each shows everything that was committed before."""
+        """Start the stopped nodes concurrently, and wait until each has applied all previously committed entries."""
         await asyncio.gather(*(asyncio.to_thread(node.start, START_LIMIT) for node in nodes if not node.running))
 
     def end(self) -> None:
-        """However a run ended, no process stays behind."""
+        """Kill all nodes that are still running."""
         for node in self.nodes:
             if node.running:
                 node.resume()
                 node.kill()
 
     async def agree(self, limit: float = 30.0) -> None:
-        """Return once every node follows the same leader in the same term: those that were away are back."""
+        """Wait until all nodes report the same leader and term."""
         deadline = asyncio.get_running_loop().time() + limit
         while True:
             states = await asyncio.gather(*(self._state(node) for node in self.nodes))
-            if len({(term, leader) for _, term, leader in states}) == 1 and states[0][2] not in {"", "nobody"}:
+            if len({(term, leader) for _, term, leader in states}) == 1 and states[0][2]:
                 return
             if asyncio.get_running_loop().time() > deadline:
-                raise AssertionError(f"not all nodes follow one leader: {states}")
+                raise AssertionError(f"nodes disagree on the leader: {states}")
             await asyncio.sleep(0.05)
 
     async def leader(self, limit: float = 20.0) -> Node:
-        """The node that says that it leads in the newest term of all that answer."""
+        """Wait until a node reports itself as leader in the highest term that any node reports, and return it."""
         deadline = asyncio.get_running_loop().time() + limit
         while True:
             states = await asyncio.gather(*(self._state(node) for node in self.nodes))
             known = [(term, node) for node, (role, term, _) in zip(self.nodes, states, strict=True) if role == "leader"]
-            if known and (newest := max(known, key=lambda each: each[0]))[0] == max(term for _, term, _ in states):
+            if known and (newest := max(known, key=lambda pair: pair[0]))[0] == max(term for _, term, _ in states):
                 return newest[1]
             if asyncio.get_running_loop().time() > deadline:
-                raise AssertionError(f"nobody leads: {states}")
+                raise AssertionError(f"no leader: {states}")
             await asyncio.sleep(0.02)
 
     async def follower(self, among: Callable[[list[Node]], Node]) -> Node:
-        """One that does not lead."""
+        """Return the follower that ``among`` selects."""
         leader = await self.leader()
         return among([node for node in self.nodes if node is not leader])
 
     async def watch(self, stopped: asyncio.Event) -> None:
-        """Note who leads, five times a second."""
+        """Poll the nodes for leader changes five times per second."""
         while not stopped.is_set():
             await asyncio.gather(*(self._state(node) for node in self.nodes))
             await asyncio.sleep(0.2)
 
     def changed_since(self, when: float) -> int:
-        """Changes of leader that were seen since."""
+        """Return the number of leader changes observed after the given time."""
         return sum(seen > when for seen, _, _ in self.changes)
 
     async def _state(self, node: Node) -> tuple[str, int, str]:
@@ -148,14 +148,14 @@ class Cluster:
         try:
             answer = await connection.request("GET", "/readyz?verbose", limit=1.0)
         except (NotSentError, BrokenError):
-            return "silent", 0, ""
+            return "unreachable", 0, ""
         finally:
             connection.close()
         found = STATE.search(answer.body)
         if found is None:
-            return "unclear", 0, ""
-        role, term, leader = found[1].decode(), int(found[2]), (found[3] or b"nobody").decode()
-        if leader != "nobody" and term not in self.terms:
+            return "unknown", 0, ""
+        role, term, leader = found[1].decode(), int(found[2]), (found[3] or b"").decode()
+        if leader and term not in self.terms:
             self.terms[term] = leader
             self.changes.append((self._now(), term, leader))
         return role, term, leader

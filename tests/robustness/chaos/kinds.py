@@ -1,40 +1,40 @@
-"""Every kind of fault: what it does, how soon appends must be taken again, and what it needs of the machine.
+"""The fault kinds: what each injects, how fast the cluster must recover, and which environment it needs.
 
-To add one, write a function that injects it into a ``Scene``, and name it here.
+To add a kind, write a function that takes a ``Scene`` and register it here.
 """
 
 import dataclasses
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from tests.robustness.chaos import churn, damage, machines, partitions, processes, transfers
-from tests.robustness.chaos.scene import Scene
-from tests.robustness.chaos.worlds import Builds, Changing, Clocks, Disks, Growing, Networks, Power, World
+from tests.robustness.chaos import churn, corruption, host_faults, partitions, processes, transfers
+from tests.robustness.chaos.context import Scene
+from tests.robustness.chaos.environments import Builds, Changing, Clocks, Disks, Growing, Networks, Power, World
 
 Inject = Callable[[Scene], Awaitable[None]]
 
 
 @dataclasses.dataclass(frozen=True)
 class Kind:
-    """One row of the table."""
+    """The configuration and the bounds of one fault kind."""
 
     inject: Mapping[Inject, int]
-    """What is done, and how often of all times."""
+    """Injection functions and their relative weights."""
     bound_s: float
-    """Within so many seconds of a fault an append is taken that was sent after it."""
+    """Maximum time from a fault until an append that was sent after it is acknowledged."""
     world: type[World] = World
     changes: int | None = None
-    """Changes of leader that one fault may bring; None: as many as it likes."""
+    """Maximum number of leader changes per fault, or None for no limit."""
     headers: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """Of the streams."""
+    """Extra headers for creating the streams."""
     bulk_bytes: int = 0
-    """What is there beside the streams that are written to: it makes snapshots long."""
+    """Size of an additional, idle stream that makes snapshot transfers take longer."""
     producers: int = 16
-    """Each has one append in flight, so the rate is their number over the time that an append takes."""
+    """Number of producers. Each has one append in flight, so the rate is this number divided by the latency."""
     kept: bool = False
-    """A node that ends by itself is started again (``keeper``)."""
+    """Whether a supervisor restarts nodes that exit."""
     calm: bool = False
-    """Nobody notices: no append is refused, or takes longer than twice ``bound_s``, and no live read is cut off."""
+    """Whether clients must not notice: no append fails or exceeds twice ``bound_s``, and no live read breaks."""
 
 
 PARTITION: Final[Mapping[Inject, int]] = {
@@ -57,12 +57,12 @@ KINDS: Final[Mapping[str, Kind]] = {
     "cut-pair": Kind({partitions.cut_pair: 1}, 5.0, Networks, changes=1),
     "cut-pair-long": Kind({partitions.cut_pair_for_long: 1}, 5.0, Networks, changes=1),
     "loss": Kind({partitions.lose: 1}, 10.0, Networks),
-    "slow-sync": Kind({machines.slow_sync_leader: 2, machines.slow_sync_other: 1}, 10.0, Disks),
-    "failing-sync": Kind({machines.fail_sync_leader: 2, machines.fail_sync_other: 1}, 5.0, Disks),
-    "power": Kind({machines.cut_power: 1}, 30.0, Power),
-    "clock": Kind({machines.jump_clock: 1}, 2.0, Clocks, changes=0, headers={"stream-ttl": "3600"}),
+    "slow-sync": Kind({host_faults.slow_sync_leader: 2, host_faults.slow_sync_other: 1}, 10.0, Disks),
+    "failing-sync": Kind({host_faults.fail_sync_leader: 2, host_faults.fail_sync_other: 1}, 5.0, Disks),
+    "power": Kind({host_faults.cut_power: 1}, 30.0, Power),
+    "clock": Kind({host_faults.jump_clock: 1}, 2.0, Clocks, changes=0, headers={"stream-ttl": "3600"}),
     "wipe": Kind({churn.wipe: 1}, 10.0, Changing, bulk_bytes=8 << 20),
-    "flip": Kind({damage.flip: 1}, 5.0, damage.Damaging, bulk_bytes=8 << 20, kept=True),
+    "flip": Kind({corruption.flip: 1}, 5.0, corruption.Damaging, bulk_bytes=8 << 20, kept=True),
     "snapshot-kill": Kind({transfers.break_off: 1}, 10.0, Changing, bulk_bytes=24 << 20),
     "grow": Kind({churn.tour: 1}, 5.0, Growing, bulk_bytes=2 << 20, producers=96),
     "rolling": Kind({churn.replace_in_its_place: 1, churn.replace_by_another: 1}, 5.0, Changing, bulk_bytes=2 << 20),
@@ -71,4 +71,4 @@ ALL: Final = (
     *("kill", "pause", "term", "partition", "cut-pair", "loss", "slow-sync", "failing-sync", "power", "clock"),
     *("wipe", "flip", "snapshot-kill", "grow", "rolling", "upgrade"),
 )
-"""Without those that only repeat a part of another."""
+"""The kinds that ``--kind all`` runs. It omits kinds that are a subset of another."""

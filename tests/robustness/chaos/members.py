@@ -1,4 +1,4 @@
-"""Who belongs to a cluster: what operators do and look at, by the documented commands."""
+"""Helpers that change and inspect the membership through the documented operator commands."""
 
 import asyncio
 import shutil
@@ -12,19 +12,19 @@ from tests.robustness.chaos.cluster import START_LIMIT, Cluster, Node
 from tests.support.server_process import LOOPBACK, clean_environment
 
 CHANGE_LIMIT = 60.0
-"""Seconds for a change of the membership, or until a learner is a voter."""
+"""Time in seconds allowed for a membership change, or for the promotion of a learner."""
 AGAIN_S = 0.3
 ASK_S = 5.0
 
 
 def wipe(node: Node) -> None:
-    """Its disk is gone; it must not run."""
+    """Delete the data directory of a stopped node."""
     assert not node.running
     shutil.rmtree(node.data, ignore_errors=True)
 
 
 async def join(cluster: Cluster, *nodes: Node) -> None:
-    """``serve --join`` on empty directories, at once; returns when all are voters."""
+    """Start the nodes concurrently with ``serve --join`` on empty directories, and wait until all are voters."""
     addresses = ",".join(f"{each.host}:{each.ports['peer']}" for each in cluster.nodes)
     for node in nodes:
         wipe(node)
@@ -36,7 +36,7 @@ async def join(cluster: Cluster, *nodes: Node) -> None:
 
 
 async def remove(cluster: Cluster, node: Node) -> None:
-    """``admin remove``, asked again where it was not done or is not known to be, as the command says."""
+    """Run ``admin remove``, retrying while the command reports a retryable or unknown outcome."""
     async with asyncio.timeout(CHANGE_LIMIT):
         while True:
             code, words = await command(cluster, "remove", node.name)
@@ -48,7 +48,7 @@ async def remove(cluster: Cluster, node: Node) -> None:
 
 
 async def command(cluster: Cluster, *words: str) -> tuple[int, str]:
-    """``durable-streams admin ...``, asking whoever runs: exit code, and what was said."""
+    """Run ``durable-streams admin`` against the running nodes, and return its exit code and output."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "durable_streams_client.cli", "admin", *words, "--target", ",".join(_targets(cluster))),
         env=clean_environment(),
@@ -68,7 +68,7 @@ async def ready(node: Node, limit: float = START_LIMIT) -> None:
 
 
 async def status(cluster: Cluster, *, members_only: bool = False) -> StatusResponse | None:
-    """As operators see it; None while nobody leads, or nobody answers."""
+    """Return the cluster status, or None if no node responds or no leader confirms it."""
     try:
         reply = await Admin(_targets(cluster), ASK_S).status(members_only=members_only)
     except AdminError:
@@ -77,22 +77,22 @@ async def status(cluster: Cluster, *, members_only: bool = False) -> StatusRespo
 
 
 async def members(cluster: Cluster) -> Mapping[str, bool]:
-    """The names of all members, and which of them vote; nobody while that is not known."""
+    """Return whether each member is a voter, by name. The result is empty if the status is unavailable."""
     reply = await status(cluster, members_only=True)
     return {} if reply is None else {each.member.node: each.member.voter for each in reply.members}
 
 
 async def log_of(cluster: Cluster) -> tuple[int, int] | None:
-    """The first and the last index of the leader's log; None while that is not known."""
+    """Return the first and last index of the leader's log, or None if they are unavailable."""
     reply = await status(cluster)
     found = [each.report for each in reply.members if each.member.node == reply.leader] if reply is not None else []
     return (found[0].first_index, found[0].last_index) if found and found[0].last_index else None
 
 
 async def settled(cluster: Cluster, limit: float = CHANGE_LIMIT) -> None:
-    """Wait until exactly these nodes belong, and all of them vote, answer, and hold all that the leader's log has not.
+    """Wait until the membership equals ``cluster.nodes`` and every member is a reachable voter that needs no snapshot.
 
-    Until a node was taken in anew, another data directory answers under its name.
+    A wiped node is reported with an error until it has been added again, because its instance ID has changed.
     """
     wanted = {node.name: "" for node in cluster.nodes}
     found: dict[str, str] = {}
@@ -104,18 +104,18 @@ async def settled(cluster: Cluster, limit: float = CHANGE_LIMIT) -> None:
                     return
                 await asyncio.sleep(AGAIN_S)
     except TimeoutError:
-        raise AssertionError(f"not all of {', '.join(wanted)} are well, or others are there, too: {found}") from None
+        raise AssertionError(f"expected healthy members {', '.join(wanted)}, got {found}") from None
 
 
 def _troubles(reply: StatusResponse | None) -> dict[str, str]:
-    """What each member lacks; nothing of those that lack nothing."""
+    """Return the problems of each member, by name. A healthy member maps to an empty string."""
     if reply is None:
         return {}
     firsts = [each.report.first_index for each in reply.members if each.member.node == reply.leader]
     found = {}
     for each in reply.members:
         behind = not firsts or each.report.applied_index + 1 < firsts[0]
-        words = [each.error, "" if each.member.voter else "it learns", "it is behind" if behind else ""]
+        words = [each.error, "" if each.member.voter else "is a learner", "needs a snapshot" if behind else ""]
         found[each.member.node] = ", ".join(filter(None, words))
     return found
 

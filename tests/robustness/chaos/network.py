@@ -1,7 +1,7 @@
-"""Nodes in network namespaces of their own, on one bridge, and rules that drop what goes between two of them.
+"""One network namespace per node, connected by a bridge, with nftables rules that drop packets between nodes.
 
-Clients reach every node whatever is dropped: only what nodes send each other is. It takes root, ``ip`` (iproute2) and
-``nft`` (nftables). There is no delay: the kernel at hand may have no netem.
+Only traffic between nodes is dropped; clients can always reach every node. This requires root, ``ip`` (iproute2) and
+``nft`` (nftables). Latency is not injected, because the kernel may lack netem.
 """
 
 import itertools
@@ -12,31 +12,31 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 LOSS: Final = "chaos"
-"""The table that holds the rules of a namespace."""
+"""Name of the nftables table in each namespace."""
 PROGRAMS: Final = ("ip", "nft")
 
 
 def missing() -> str:
-    """Why nodes cannot have networks of their own here; empty when they can."""
+    """Return the reason why network namespaces are unavailable, or an empty string if they are available."""
     if os.geteuid() != 0:
-        return "it takes root"
+        return "requires root"
     lacking = [program for program in PROGRAMS if shutil.which(program) is None]
     if lacking:
         return f"{' and '.join(lacking)} missing (Debian: iproute2, nftables)"
     tried = subprocess.run(
         ["unshare", "--net", "nft", "add", "table", "inet", LOSS], capture_output=True, text=True, check=False
     )
-    return f"no nft in a network namespace: {tried.stderr.strip()[:100]}" if tried.returncode else ""
+    return f"cannot run nft in a network namespace: {tried.stderr.strip()[:100]}" if tried.returncode else ""
 
 
 _networks = itertools.count()
 
 
 class Network:
-    """One bridge and a namespace a node; names carry this process's id, so that two runs do not meet."""
+    """A bridge and one namespace per node. Names include the process ID, so concurrent runs do not collide."""
 
     def __init__(self, count: int) -> None:
-        # The kernel takes namespaces away when it likes: the next network of this process has other names.
+        # The kernel deletes namespaces asynchronously, so each network of this process needs new names.
         self._tag = f"c{os.getpid() % 100_000}-{next(_networks) % 1000}"
         subnet = f"10.{200 + os.getpid() % 50}.{os.getpid() // 50 % 250}"
         self.hosts: Sequence[str] = [f"{subnet}.{10 + each}" for each in range(count)]
@@ -44,7 +44,7 @@ class Network:
         self._made: list[list[str]] = []
 
     def make(self) -> None:
-        """Bridge, namespaces and what connects them."""
+        """Create the bridge, the namespaces and the veth pairs that connect them."""
         bridge = f"{self._tag}b"
         _run("ip", "link", "add", bridge, "type", "bridge")
         self._made.append(["ip", "link", "del", bridge])
@@ -65,11 +65,11 @@ class Network:
         return f"{self._tag}n{number}"
 
     def prefix(self, number: int) -> list[str]:
-        """Words that run a command in a node's namespace; the command gets the process id."""
+        """Return the command prefix that runs a program in a node's namespace. The program keeps the process ID."""
         return ["ip", "netns", "exec", self.namespace(number)]
 
     def drop(self, at: int, senders: Iterable[int], percent: int = 100) -> None:
-        """From now on ``at`` does not get what these nodes send, or a part of it."""
+        """Drop ``percent`` percent of the packets that ``senders`` send to node ``at``."""
         chance = "" if percent == 100 else f"numgen random mod 100 < {percent} "
         rules = [f"add rule inet {LOSS} input ip saddr {self.hosts[sender]} {chance}drop" for sender in senders]
         lines = [
@@ -80,23 +80,23 @@ class Network:
         _run(*self.prefix(at), "nft", "-f", "-", stdin="\n".join(lines))
 
     def cut(self, one: int, other: int) -> None:
-        """Neither hears the other."""
+        """Drop all packets between two nodes, in both directions."""
         self.drop(one, [other])
         self.drop(other, [one])
 
     def isolate(self, number: int) -> None:
-        """It hears none of the others, and none hears it."""
+        """Drop all packets between one node and all others."""
         for other in range(len(self.hosts)):
             if other != number:
                 self.cut(number, other)
 
     def heal(self) -> None:
-        """Everybody hears everybody."""
+        """Remove all drop rules."""
         for number in range(len(self.hosts)):
             _run(*self.prefix(number), "nft", "flush", "ruleset")
 
     def remove(self) -> None:
-        """Leave nothing behind."""
+        """Delete the namespaces, the veth pairs and the bridge."""
         for command in reversed(self._made):
             subprocess.run(command, capture_output=True, check=False)
         self._made.clear()

@@ -1,18 +1,18 @@
-"""What a network may do to nodes that are all well."""
+"""Network faults between healthy nodes: partitions and packet loss."""
 
 from collections.abc import Callable
 
 from tests.robustness.chaos.cluster import Node
+from tests.robustness.chaos.context import Scene
+from tests.robustness.chaos.monitor import Injection
 from tests.robustness.chaos.processes import BETWEEN
-from tests.robustness.chaos.pulse import Injection
-from tests.robustness.chaos.scene import Scene
 
 STABLE_S = 60.0
-"""How long nothing may change once a cluster has come to terms with what is cut."""
+"""Time in seconds during which the leader must not change once the cluster has adapted to a broken link."""
 SHORT_STABLE_S = 5.0
 LOSS_PERCENT = (5, 30)
 LASTS_S = (2.0, 8.0)
-"""Less than the 15 s after which a node without a leader gives up what waits at it."""
+"""Range of partition durations, below the 15 s after which a node without a leader fails pending requests."""
 LASTS_LONG_S = (17.0, 19.0)
 
 
@@ -25,7 +25,7 @@ async def _partition(
     note: str = "",
     lasts_s: tuple[float, float] = LASTS_S,
 ) -> Injection:
-    """Cut something, for some seconds; then everybody hears everybody again."""
+    """Apply a network fault for a random duration, then heal the network."""
     injection = scene.pulse.inject(kind, [node.name for node in targets])
     injection.note = note
     act()
@@ -39,13 +39,13 @@ async def _partition(
 
 
 async def isolate_leader(scene: Scene) -> None:
-    """The leader hears nobody and nobody hears it. When it is back, who leads goes on."""
+    """Isolate the leader. When it rejoins, it must not disrupt the new leader."""
     await _isolate_leader(scene, "isolate the leader", LASTS_S)
 
 
 async def isolate_leader_for_long(scene: Scene) -> None:
-    """So long that it answers everybody who waits: what it had begun may come true once it is back, or not."""
-    await _isolate_leader(scene, "isolate the leader for long", LASTS_LONG_S)
+    """Isolate the leader until its pending requests time out. They may or may not commit after it rejoins."""
+    await _isolate_leader(scene, "isolate the leader (long)", LASTS_LONG_S)
 
 
 async def _isolate_leader(scene: Scene, kind: str, lasts_s: tuple[float, float]) -> None:
@@ -56,28 +56,26 @@ async def _isolate_leader(scene: Scene, kind: str, lasts_s: tuple[float, float])
 
 
 async def isolate_other(scene: Scene) -> None:
-    """The same with a follower: nobody else may notice, neither while it is away nor when it is back."""
+    """Isolate a follower. The leader must not change, either during the partition or when the follower rejoins."""
     node = await scene.cluster.follower(scene.chance.choice)
     number = scene.cluster.nodes.index(node)
     injection = await _partition(scene, "isolate a follower", [node], lambda: scene.net.isolate(number))
     await scene.calm(injection)
     if injection.changes:
-        scene.wrong.append(
-            f"{injection.kind} {node.name} at {injection.at:.1f} s: {injection.changes} changes of leader"
-        )
+        scene.wrong.append(f"{injection.kind} {node.name} at {injection.at:.1f} s: {injection.changes} leader changes")
 
 
 async def deafen(scene: Scene) -> None:
-    """A node is heard and hears nobody."""
+    """Drop all packets that the other nodes send to one node."""
     node = scene.chance.choice(scene.cluster.nodes)
     number = scene.cluster.nodes.index(node)
     others = [each for each in range(len(scene.cluster.nodes)) if each != number]
-    injection = await _partition(scene, "one way: hears nobody", [node], lambda: scene.net.drop(number, others))
+    injection = await _partition(scene, "drop inbound packets", [node], lambda: scene.net.drop(number, others))
     await scene.calm(injection)
 
 
 async def mute(scene: Scene) -> None:
-    """A node hears everybody and is not heard."""
+    """Drop all packets that one node sends to the other nodes."""
     node = scene.chance.choice(scene.cluster.nodes)
     number = scene.cluster.nodes.index(node)
 
@@ -86,17 +84,17 @@ async def mute(scene: Scene) -> None:
             if other != number:
                 scene.net.drop(other, [number])
 
-    injection = await _partition(scene, "one way: nobody hears it", [node], act)
+    injection = await _partition(scene, "drop outbound packets", [node], act)
     await scene.calm(injection)
 
 
 async def cut_pair(scene: Scene) -> None:
-    """The leader and one other cannot talk, all others can: one change of leader at most, then none."""
+    """Break the link between the leader and one follower. The leader may change once and must then be stable."""
     await _cut_pair(scene, SHORT_STABLE_S)
 
 
 async def cut_pair_for_long(scene: Scene) -> None:
-    """The same, and a whole minute without a change."""
+    """Break the link like ``cut_pair``, and require a full minute without a leader change."""
     await _cut_pair(scene, STABLE_S)
 
 
@@ -108,7 +106,7 @@ async def _cut_pair(scene: Scene, stable_s: float) -> None:
     scene.net.cut(one, two)
     try:
         await scene.writable(injection)
-        # Longer than two election timeouts: who wants to stand has stood.
+        # Wait longer than two election timeouts, so that any node that will campaign has done so.
         await scene.wait(8.0)
         begun = scene.cluster.changed_since(injection.at)
         await scene.wait(stable_s)
@@ -122,7 +120,7 @@ async def _cut_pair(scene: Scene, stable_s: float) -> None:
 
 
 async def lose(scene: Scene) -> None:
-    """Of what nodes send each other, so many packets in a hundred are lost."""
+    """Drop a random percentage of the packets between all nodes."""
     percent = scene.chance.randint(*LOSS_PERCENT)
 
     def act() -> None:

@@ -1,32 +1,30 @@
-"""What anybody may do to a process of their own: kill it, stop it for a while, ask it to end."""
+"""Process faults: SIGKILL, SIGSTOP and SIGTERM."""
 
 import signal
 from collections.abc import Callable
 
 from tests.robustness.chaos.cluster import Node
-from tests.robustness.chaos.scene import Scene
+from tests.robustness.chaos.context import Scene
 
 BETWEEN = (150, 900)
-"""Acknowledged appends between two faults."""
+"""Range of the number of appends that must be acknowledged before a fault is healed."""
 
 
 async def kill_leader(scene: Scene) -> None:
-    """SIGKILL of the leader."""
     await kill(scene, "kill the leader", [await scene.cluster.leader()])
 
 
 async def kill_one(scene: Scene) -> None:
-    """SIGKILL of any node."""
-    await kill(scene, "kill one", [scene.chance.choice(scene.cluster.nodes)])
+    """Kill a random node."""
+    await kill(scene, "kill a random node", [scene.chance.choice(scene.cluster.nodes)])
 
 
 async def kill_all(scene: Scene) -> None:
-    """SIGKILL of all nodes within a moment."""
     await kill(scene, "kill all", list(scene.cluster.nodes))
 
 
 async def kill(scene: Scene, kind: str, nodes: list[Node]) -> None:
-    """Kill; back up they come, once the others take appends again, or at once when no others are left."""
+    """Kill the nodes, and restart them once the others accept appends, or immediately if no quorum remains."""
     injection = scene.pulse.inject(kind, [node.name for node in nodes])
     for node in nodes:
         node.signal(signal.SIGKILL)
@@ -41,12 +39,11 @@ async def kill(scene: Scene, kind: str, nodes: list[Node]) -> None:
 
 
 async def pause_leader(scene: Scene) -> None:
-    """SIGSTOP of the leader, for a moment or until long after another one leads; then SIGCONT."""
+    """Pause the leader, either briefly or until well after a new leader has been elected."""
     await pause(scene, "pause the leader", await scene.cluster.leader())
 
 
 async def pause_other(scene: Scene) -> None:
-    """The same with a follower."""
     await pause(scene, "pause a follower", await scene.cluster.follower(scene.chance.choice))
 
 
@@ -68,17 +65,16 @@ async def pause(scene: Scene, kind: str, node: Node) -> None:
 
 
 async def term_leader(scene: Scene) -> None:
-    """SIGTERM of the leader: it hands over, and nobody notices."""
+    """Send SIGTERM to the leader. It transfers leadership, and clients must not notice."""
     await term(scene, "terminate the leader", await scene.cluster.leader())
 
 
 async def term_other(scene: Scene) -> None:
-    """SIGTERM of a follower."""
     await term(scene, "terminate a follower", await scene.cluster.follower(scene.chance.choice))
 
 
 async def change_build(scene: Scene) -> None:
-    """SIGTERM, and the node starts with another build."""
+    """Stop a node with SIGTERM and restart it with the other build."""
     node = scene.builds.due(scene.chance)
     await term(scene, "change the build", node, lambda: scene.builds.change(node))
 
@@ -96,6 +92,6 @@ async def term(scene: Scene, kind: str, node: Node, meanwhile: Callable[[], str]
     await scene.cluster.restart(node)
     await scene.calm(injection, settle=False)
     for what, count in (scene.pulse.failed - failed).items():
-        scene.wrong.append(f"{kind} {node.name}: {count} requests were not answered well: {what}")
+        scene.wrong.append(f"{kind} {node.name}: {count} requests failed: {what}")
     for when, at, how in scene.pulse.breaks[breaks:]:
-        scene.wrong.append(f"{kind} {node.name}: a live read at {at} was cut off after {when:.2f} s: {how}")
+        scene.wrong.append(f"{kind} {node.name}: live read on {at} was disconnected at {when:.2f} s: {how}")

@@ -1,4 +1,4 @@
-"""Clients that read: live ones, who must see everything once and in order, and ones that ask what is there now."""
+"""Reading clients: live readers, which must see all data once and in order, and polling readers."""
 
 import asyncio
 import json
@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from contextlib import aclosing
 
 from tests.robustness.chaos.client import Answer, BrokenError, Connection, NotSentError
-from tests.robustness.chaos.pulse import Pulse
+from tests.robustness.chaos.monitor import Pulse
 from tests.robustness.chaos.writers import PREFIX, Balancer
 from tests.support.history.records import START, Op
 
 IDLE_LIMIT = 40.0
-"""Seconds without a byte: a keep-alive comes every 15."""
+"""Read timeout in seconds for live reads. The server sends a keep-alive every 15 seconds."""
 READ_LIMIT = 20.0
 AGAIN_S = 0.05
 LOOK_S = 0.05
@@ -20,7 +20,7 @@ NOT_NOW = {429, 503}
 
 
 class Live:
-    """One live reader of one stream, at its own node while that is there; ends when it has seen the stream's end."""
+    """A live reader that follows one stream until it is closed, preferring its home node."""
 
     def __init__(self, name: str, home: int, path: str, shared: tuple[Balancer, Pulse]) -> None:
         self.name = name
@@ -53,7 +53,7 @@ class Live:
         raise NotImplementedError
 
     def _saw(self, op: Op, body: bytes, end: str, *, closed: bool) -> None:
-        """Write down one delivery; ``op.sent`` is when its request was."""
+        """Record one delivery in the history and advance the offset."""
         op.body, op.start, op.next, op.closed = body.decode(), self.offset, end, closed
         op.outcome, op.answered = "acked", self.pulse.now()
         op.sent = op.answered
@@ -66,12 +66,12 @@ class Live:
     async def _refused(self, node: str, answer: Answer) -> None:
         self.pulse.failed[f"live read: {answer.status} {answer.code} ({node})"] += 1
         if answer.status not in NOT_NOW:
-            self.wrong.append(f"{self.name} at {self.offset} was answered {answer.status}: {answer.body!r}")
+            self.wrong.append(f"{self.name}: live read at {self.offset} returned {answer.status}: {answer.body!r}")
         await asyncio.sleep(AGAIN_S)
 
 
 class Sse(Live):
-    """By server-sent events (PROTOCOL 5.8). Data counts once its control event has come."""
+    """A live reader that uses server-sent events (PROTOCOL 5.8). Data counts once its control event arrives."""
 
     async def _read(self, connection: Connection, node: str) -> None:
         target = f"{PREFIX}{self.path}?offset={self.offset}&live=sse"
@@ -93,11 +93,11 @@ class Sse(Live):
                             self._saw(self._op(node), held, told["streamNextOffset"], closed=closed)
                         held = b""
         if buffer or held:
-            raise BrokenError("a response that ended within an event")
+            raise BrokenError("response ended in the middle of an event")
 
 
 class LongPoll(Live):
-    """By long-polling (PROTOCOL 5.7)."""
+    """A live reader that uses long-polling (PROTOCOL 5.7)."""
 
     async def _read(self, connection: Connection, node: str) -> None:
         while not self.closed:
@@ -114,7 +114,7 @@ class LongPoll(Live):
 
 
 class Looker:
-    """Asks one node, again and again, for a stream's tail or for what is behind the tail that it saw last."""
+    """A reader that polls one node for a stream's tail offset, or for the data after the last offset it read."""
 
     def __init__(self, name: str, home: int, paths: Sequence[str], seed: str, shared: tuple[Balancer, Pulse]) -> None:
         self.name = name
@@ -134,13 +134,13 @@ class Looker:
             self._connection.close()
 
     async def read_all(self, path: str) -> None:
-        """The whole stream as this node has it."""
+        """Read the whole stream from this node."""
         self._tails[path] = START
         while await self.look(path, only_tail=False):
             pass
 
     async def look(self, path: str, *, only_tail: bool) -> bool:
-        """Ask once; whether there is more to ask for."""
+        """Send one HEAD or GET request, and return whether another is needed to reach the tail."""
         sent, start = self.pulse.now(), self._tails[path]
         method, target = ("HEAD", PREFIX + path) if only_tail else ("GET", f"{PREFIX}{path}?offset={start}")
         op = Op(kind="read", path=path, client=self.name, node=self.node.name, sent=sent, start=start)
@@ -158,7 +158,7 @@ class Looker:
             self.pulse.failed[f"read: {answer.status} {answer.code} ({self.node.name})"] += 1
             op.outcome, op.why = "refused", "not now" if answer.status in NOT_NOW else "other"
             if answer.status not in NOT_NOW:
-                self.wrong.append(f"{self.name}: {method} {target} was answered {answer.status}: {answer.body!r}")
+                self.wrong.append(f"{self.name}: {method} {target} returned {answer.status}: {answer.body!r}")
             return answer.status in NOT_NOW
         op.outcome, op.next, op.body = "acked", answer.offset, answer.body.decode()
         op.closed = b"stream-closed" in answer.headers

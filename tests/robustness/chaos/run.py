@@ -1,4 +1,4 @@
-"""One run: a cluster, a load, faults of one kind, then calm; and the verdict on all of it."""
+"""One chaos run: start a cluster and a workload, inject faults of one kind, and check the result."""
 
 import asyncio
 import dataclasses
@@ -10,11 +10,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.robustness.chaos.cluster import Cluster
-from tests.robustness.chaos.keeper import Keeper
+from tests.robustness.chaos.context import CALM, Scene
 from tests.robustness.chaos.kinds import Inject, Kind
-from tests.robustness.chaos.load import Load
-from tests.robustness.chaos.pulse import Injection, Pulse
-from tests.robustness.chaos.scene import CALM, Scene
+from tests.robustness.chaos.monitor import Injection, Pulse
+from tests.robustness.chaos.supervisor import Keeper
+from tests.robustness.chaos.workload import Load
 from tests.support.history.checker import check
 from tests.support.history.records import Op, dump
 
@@ -23,40 +23,40 @@ PHRASES = {
     "but is stored before it": "reordered",
     "but the previous delivery ended at": "reordered",
 }
-"""What of the checker's sentences tells which promise was broken; anything else is a loss, or worse."""
+"""Fragments of the checker's messages and their table columns. Any other violation is counted as lost."""
 COLUMNS = (
-    "kind", "nodes", "faults", "operations", "acknowledged", "unknown", "refused", "lost", "duplicated", "reordered",
+    "kind", "nodes", "faults", "operations", "acknowledged", "unknown", "rejected", "lost", "duplicated", "reordered",
     "other", "rate", "in flight", "pause, ms: median", "maximum",
 )  # fmt: skip
 
 
 @dataclasses.dataclass
 class Verdict:
-    """What became of one run."""
+    """The result of one run."""
 
     kind: str
     nodes: int
     ops: list[Op]
     injections: list[Injection]
     wrong: list[str]
-    """What the checker says."""
+    """Violations that the history checker found."""
     other: list[str]
-    """What else was promised and not kept."""
+    """Violations that the clients and the harness found."""
     late: list[str] = dataclasses.field(default_factory=list)
-    """What was kept, but not in time: on a machine that others use, that may be them."""
+    """Missed timing bounds. On a shared machine, other processes can cause these."""
 
     def row(self) -> list[str]:
-        """As the table has it."""
+        """Return the values for ``COLUMNS``."""
         appends = [op for op in self.ops if op.writes]
-        outcomes = {each: sum(op.outcome == each for op in appends) for each in ("acked", "unknown", "refused")}
+        outcomes = {key: sum(op.outcome == key for op in appends) for key in ("acked", "unknown", "refused")}
         found = {"lost": 0, "duplicated": 0, "reordered": 0}
         for sentence in self.wrong:
             found[next((what for phrase, what in PHRASES.items() if phrase in sentence), "lost")] += 1
         pauses = [each.pause_ms for each in self.injections]
         return [
             *(self.kind, str(self.nodes), str(len(self.injections)), str(len(self.ops))),
-            *(str(outcomes[each]) for each in ("acked", "unknown", "refused")),
-            *(str(found[each]) for each in ("lost", "duplicated", "reordered")),
+            *(str(outcomes[key]) for key in ("acked", "unknown", "refused")),
+            *(str(found[key]) for key in ("lost", "duplicated", "reordered")),
             str(len(self.other) + len(self.late)),
             f"{statistics.median([each.rate for each in self.injections] or [0]):.0f}/s",
             f"{statistics.median([each.in_flight for each in self.injections] or [0]):.0f}",
@@ -83,9 +83,9 @@ async def run(
     hurry: bool = False,
     say: Callable[[str], None] = print,
 ) -> Verdict:
-    """Inject a kind for so many seconds, or so many times; the history goes to ``folder``.
+    """Inject faults of one kind for ``seconds`` seconds, or ``times`` times, and write the history to ``folder``.
 
-    ``hurry``: a fault waits for less calm, and for no rate.
+    With ``hurry``, the run waits for fewer appends between faults and does not wait for a minimum rate.
     """
     chance = random.Random(f"{seed}/{name}/{nodes}")
     pulse = Pulse()
@@ -147,7 +147,7 @@ async def _inject(kind: Kind, scene: Scene, load: Load, seconds: float, times: i
     ends = time.monotonic() + seconds
     count = 0
     while (count < times) if times else (time.monotonic() < ends):
-        if not deck:  # each as often as it should be, in any order
+        if not deck:  # Draw without replacement, so that each fault occurs exactly in proportion to its weight.
             deck = [inject for inject, often in kind.inject.items() for _ in range(often)]
             scene.chance.shuffle(deck)
         await deck.pop()(scene)
@@ -156,9 +156,9 @@ async def _inject(kind: Kind, scene: Scene, load: Load, seconds: float, times: i
         last = scene.pulse.injections[-1]
         say(
             f"{count}: {last.kind} ({', '.join(last.targets)}){' ' + last.note if last.note else ''}: "
-            f"{last.rate:.0f}/s before, {last.rate_meanwhile:.0f}/s meanwhile, {last.in_flight} in flight; "
+            f"{last.rate:.0f}/s before, {last.rate_meanwhile:.0f}/s during, {last.in_flight} in flight; "
             f"next append after {last.writable_ms or 0:.0f} ms, longest pause {last.pause_ms:.0f} ms, "
-            f"slowest append {last.slowest_ms:.0f} ms, {last.changes} changes of leader"
+            f"slowest append {last.slowest_ms:.0f} ms, {last.changes} leader changes"
         )
 
 
@@ -166,7 +166,7 @@ def _late(kind: Kind, injections: list[Injection]) -> list[str]:
     found = []
     for number, each in enumerate(injections, 1):
         if each.writable_ms is None or each.pause_ms > kind.bound_s * 1000:
-            found.append(f"{_which(number, each)}: no append was taken for {each.pause_ms:.0f} ms")
+            found.append(f"{_which(number, each)}: no append was acknowledged for {each.pause_ms:.0f} ms")
         if kind.calm and each.slowest_ms > 2 * kind.bound_s * 1000:
             found.append(f"{_which(number, each)}: an append took {each.slowest_ms:.0f} ms")
     return found
@@ -174,7 +174,7 @@ def _late(kind: Kind, injections: list[Injection]) -> list[str]:
 
 def _too_many_changes(kind: Kind, injections: list[Injection]) -> list[str]:
     return [
-        f"{_which(number, each)}: {each.changes} changes of leader"
+        f"{_which(number, each)}: {each.changes} leader changes"
         for number, each in enumerate(injections, 1)
         if kind.changes is not None and each.changes > kind.changes
     ]
@@ -185,12 +185,12 @@ def _which(number: int, injection: Injection) -> str:
 
 
 def _cut_off(pulse: Pulse) -> list[str]:
-    """Live reads that broke at nodes that nothing was done to: they go on through every change of leader."""
+    """Report live reads that broke on nodes that no fault targeted. Live reads must survive leader changes."""
     found = []
     for when, node, how in pulse.breaks:
         before = [each for each in pulse.injections if each.at <= when]
         if not before or node not in before[-1].targets:
-            found.append(f"a live read at {node} was cut off at {when:.1f} s, which nothing was done to: {how}")
+            found.append(f"live read on unaffected node {node} was disconnected at {when:.1f} s: {how}")
     return found
 
 
@@ -199,4 +199,4 @@ async def _stop(cluster: Cluster, other: list[str]) -> None:
         await asyncio.gather(*(asyncio.to_thread(node.stop) for node in cluster.nodes)), cluster.nodes, strict=True
     ):
         if code:
-            other.append(f"{node.name} ended with {code}")
+            other.append(f"{node.name} exited with code {code}")

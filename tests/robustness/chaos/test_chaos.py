@@ -41,7 +41,7 @@ def test_a_cluster_keeps_what_it_promised(name: str, tmp_path: Path, capsys: pyt
 
 
 def history(*content: str, told: tuple[str, ...] = ("a", "b", "c")) -> list[Op]:
-    """Appends that were acknowledged one after the other, as ``told``, and a read that finds ``content``."""
+    """Return a history of sequential, acknowledged appends of ``told``, then a read that returns ``content``."""
     ops = [Op(kind="create", path="s", sent=0.1, answered=0.2, outcome="acked", next=at(0))]
     for number, each in enumerate(told, 1):
         op = Op(kind="append", path="s", client=each, sent=number, answered=number + 0.5, outcome="acked")
@@ -58,11 +58,11 @@ def at(position: int) -> str:
 
 
 @pytest.mark.parametrize(
-    ("content", "broken"),
+    ("content", "column"),
     [("abc", ""), ("ab", "lost"), ("abca", "duplicated"), ("acb", "reordered"), ("axc", "lost")],
 )
-def test_the_table_says_which_promise_was_broken(content: str, broken: str) -> None:
+def test_the_table_says_which_promise_was_broken(content: str, column: str) -> None:
     ops = history(*content)
     row = dict(zip(COLUMNS, Verdict("kind", 3, ops, [], check(ops), []).row(), strict=True))
     found = {name for name in ("lost", "duplicated", "reordered") if row[name] != "0"}
-    assert broken in found if broken else not found
+    assert column in found if column else not found

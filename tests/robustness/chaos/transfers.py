@@ -1,21 +1,21 @@
-"""Snapshots that are broken off: at any moment one end is killed, asked to end, or does not answer for a while."""
+"""Interrupted snapshot transfers: the sender or the receiver is killed, terminated or paused."""
 
 import asyncio
 import signal
 
 from tests.robustness.chaos import members
 from tests.robustness.chaos.cluster import Node
-from tests.robustness.chaos.scene import Scene
+from tests.robustness.chaos.context import Scene
 
 BEGIN_LIMIT = 60.0
 MOST = 3
-"""Breaks of one transfer."""
+"""Maximum number of interruptions per transfer."""
 SILENT_S = 4.0
-"""A connection whose other end does not answer for 2.5 s is broken."""
+"""Duration of a pause. It exceeds the 2.5 s after which an unresponsive peer connection is closed."""
 
 
 async def begin_transfer(scene: Scene, node: Node) -> None:
-    """Empty a node and start it again; returns when a snapshot is on its way to it."""
+    """Wipe and restart a node, and wait until it is receiving a snapshot."""
     node.signal(signal.SIGKILL)
     await scene.ended(node, -signal.SIGKILL)
     members.wipe(node)
@@ -32,7 +32,7 @@ async def _begun(scene: Scene, node: Node) -> None:
 
 
 async def under_way(scene: Scene, node: Node) -> bool:
-    """Whether a node gets a snapshot now: what it shows ends before the leader's log begins."""
+    """Return whether a node is receiving a snapshot, that is, it needs entries that the leader has compacted."""
     reply = await members.status(scene.cluster)
     if reply is None:
         return False
@@ -43,10 +43,10 @@ async def under_way(scene: Scene, node: Node) -> bool:
 
 
 async def break_off(scene: Scene) -> None:
-    """A node that is wiped, or was away for long, gets a snapshot, which is broken off up to three times."""
+    """Make a follower need a snapshot by wiping or pausing it, and interrupt the transfer up to three times."""
     node = await scene.cluster.follower(scene.chance.choice)
     wiped = scene.chance.random() < 0.5
-    injection = scene.pulse.inject("break a snapshot off", [each.name for each in scene.cluster.nodes])
+    injection = scene.pulse.inject("interrupt a snapshot", [each.name for each in scene.cluster.nodes])
     if wiped:
         await begin_transfer(scene, node)
     else:
@@ -59,14 +59,16 @@ async def break_off(scene: Scene) -> None:
         sender = await scene.cluster.leader()
         target, role = scene.chance.choice([(node, "receiver"), (sender, "sender")])
         breaks.append(f"{role} {await _break(scene, target)}")
-    injection.note = f"to {node.name}, {'wiped' if wiped else 'long away'}: {', '.join(breaks) or 'it was too fast'}"
+    injection.note = (
+        f"to {node.name}, {'wiped' if wiped else 'lagging'}: {', '.join(breaks) or 'finished before any interruption'}"
+    )
     await members.settled(scene.cluster)
     await scene.writable(injection)
     await scene.calm(injection)
 
 
 async def _fall_behind(scene: Scene, node: Node) -> None:
-    """Stop a node until it needs a snapshot."""
+    """Pause a node until it needs a snapshot."""
     node.pause()
     end: int | None = None
     async with asyncio.timeout(BEGIN_LIMIT):
@@ -81,9 +83,9 @@ async def _fall_behind(scene: Scene, node: Node) -> None:
 
 
 async def _break(scene: Scene, target: Node) -> str:
-    """Do something to one end, and undo it at once: what the others cannot do meanwhile is not what is tried here."""
-    how = scene.chance.choice(["killed", "asked to end", "silent"])
-    if how == "silent":
+    """Kill, terminate or pause one side of the transfer, then restore it without waiting for appends."""
+    how = scene.chance.choice(["killed", "terminated", "paused"])
+    if how == "paused":
         target.pause()
         await scene.wait(SILENT_S)
         target.resume()

@@ -1,4 +1,4 @@
-"""Clients that append: producers, who ask again until they know, and plain ones, who never send anything twice."""
+"""Writing clients: idempotent producers, which retry until acknowledged, and plain writers, which never retry."""
 
 import asyncio
 import random
@@ -6,23 +6,23 @@ from collections.abc import Mapping, Sequence
 
 from tests.robustness.chaos.client import Answer, BrokenError, Connection, NotSentError
 from tests.robustness.chaos.cluster import Node
-from tests.robustness.chaos.pulse import Pulse
+from tests.robustness.chaos.monitor import Pulse
 from tests.support.history.records import Op, line
 
 PREFIX = "/v1/stream/"
 KIND = "text/plain"
 PRODUCER_LIMIT = 3.0
-"""Seconds a producer waits for an answer before it asks another node."""
+"""Time in seconds that a producer waits for a response before it tries another node."""
 PLAIN_LIMIT = 25.0
-"""A plain append is answered within 15 s by a node that lives: whatever it says then is what became of it."""
+"""Timeout of a plain append in seconds. A running node responds within 15 s, and its response is the outcome."""
 AVOID_S = 0.5
 AGAIN_S = 0.02
-"""Between two attempts, where nobody took the first."""
+"""Delay in seconds after an attempt that was rejected or not sent."""
 REFUSED = {429, 503, 507}
 
 
 class Balancer:
-    """Sends each client to its own node while that seems well, else to the next: as a load balancer does."""
+    """A client-side load balancer. It routes to a client's home node if that is healthy, else to the next node."""
 
     def __init__(self, nodes: Sequence[Node]) -> None:
         self.nodes = nodes
@@ -34,12 +34,12 @@ class Balancer:
         return next((each for each in order if self._avoid_until[each] <= now), home)
 
     def avoid(self, number: int, seconds: float = AVOID_S) -> None:
-        """It refused a connection, fell silent, or said that it drains."""
+        """Skip a node temporarily because it refused a connection, timed out, or is draining."""
         self._avoid_until[number] = asyncio.get_running_loop().time() + seconds
 
 
 class Connections:
-    """One connection of one client to each node."""
+    """One client's connections, one per node."""
 
     def __init__(self, nodes: Sequence[Node]) -> None:
         self._all = [Connection(node.host, node.ports["http"]) for node in nodes]
@@ -53,7 +53,7 @@ class Connections:
 
 
 class Writer:
-    """What both kinds have."""
+    """Base class of the writing clients."""
 
     def __init__(self, name: str, home: int, paths: Sequence[str], seed: str, shared: tuple[Balancer, Pulse]) -> None:
         self.name = name
@@ -110,7 +110,7 @@ class Writer:
 
 
 class Producer(Writer):
-    """An idempotent producer to one stream. What it has sent it sends again, to whatever node, until it knows."""
+    """An idempotent producer for one stream. It retries each append, on any node, until it is acknowledged."""
 
     async def _append(self) -> None:
         path = self.paths[hash_of(self.name) % len(self.paths)]
@@ -133,14 +133,14 @@ class Producer(Writer):
                 self._acked(op, answer, duplicate=answer.status == 204)
                 return
             if answer.status not in REFUSED and answer.status != 504:
-                self.wrong.append(f"batch {op.producer} was answered {answer.status}: {answer.body!r}")
+                self.wrong.append(f"batch {op.producer} returned {answer.status}: {answer.body!r}")
                 return
             self.balancer.avoid(node, 0.1)
             await asyncio.sleep(AGAIN_S)
 
 
 class Plain(Writer):
-    """Appends without a producer, to all streams; each is sent once, whatever comes of it."""
+    """A writer that appends to all streams without a producer ID, and never retries."""
 
     async def _append(self) -> None:
         op = self._begin(self._random.choice(self.paths))
@@ -160,12 +160,12 @@ class Plain(Writer):
             self.balancer.avoid(node, 0.1)
             await asyncio.sleep(AGAIN_S)
         elif answer.status != 409 or answer.code != "outcome_unknown":
-            self.wrong.append(f"{op.body!r} was answered {answer.status}: {answer.body!r}")
+            self.wrong.append(f"append of {op.body!r} returned {answer.status}: {answer.body!r}")
 
     def _refused(self, op: Op) -> None:
         op.outcome, op.why, op.answered = "refused", "not now", self.pulse.now()
 
 
 def hash_of(name: str) -> int:
-    """The number in a name."""
+    """Return the numeric suffix of a client name."""
     return int(name.strip("abcdefghijklmnopqrstuvwxyz") or 0)

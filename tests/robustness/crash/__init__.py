@@ -1,1 +1,1 @@
-"""kill -9 under load: a workload that writes down what it did, and a checker that compares it with what survived."""
+"""Crash tests: SIGKILL a node under load, and compare the recorded history with the data that survived."""

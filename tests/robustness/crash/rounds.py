@@ -23,7 +23,7 @@ ANSWERS = 800
 
 @dataclasses.dataclass(slots=True)
 class Report:
-    """Counts over all rounds, and every contradiction found."""
+    """Totals over all rounds, and the violations found."""
 
     rounds: int = 0
     restarts: int = 0
@@ -38,16 +38,16 @@ class Report:
         lines = [
             f"kill -9: {self.rounds} rounds, {self.restarts} restarts, {self.streams} streams checked",
             f"acknowledged: {dict(self.acknowledged)}",
-            f"cut off by the kill, outcome unknown: {dict(self.unknown)}",
-            f"last acknowledged batches sent again and answered as duplicates: {self.duplicates}",
-            f"batches of unknown outcome sent again: {self.sent_again}",
-            f"contradictions: {len(self.wrong)}",
+            f"interrupted by the kill, outcome unknown: {dict(self.unknown)}",
+            f"acknowledged batches retried and deduplicated: {self.duplicates}",
+            f"batches with unknown outcome retried: {self.sent_again}",
+            f"violations: {len(self.wrong)}",
         ]
         return "\n".join(lines)
 
 
 class Rounds:
-    """The state that lives through the kills: what was done, what is in use, and the one seed of all chance."""
+    """The test driver. It holds the history, the stream pool and the random generator across restarts."""
 
     def __init__(self, server: Server, seed: str) -> None:
         self.server = server
@@ -93,19 +93,19 @@ class Rounds:
         return self.server.process is not None and self.server.process.running
 
     def _begin(self) -> None:
-        """Start for the first time."""
+        """Start the server for the first round."""
         self.server.start()
 
     def _remark(self) -> str:
-        """What else is to be said of the last round."""
+        """Return extra text for the log line of the last round."""
         return ""
 
     def _ended(self) -> bool:
-        """Whether a server that ended before it was killed was meant to."""
+        """Return whether it is expected that the server exited before the driver killed it."""
         return False
 
     async def _load(self, number: int) -> None:
-        """All workers at once, until so many answers have come; then SIGKILL, at any moment of what is in flight."""
+        """Run the workers until a random number of responses has arrived, then SIGKILL with requests in flight."""
         stopped, target = asyncio.Event(), self._random.randint(20, ANSWERS)
         delay = self._random.uniform(0.0, 0.01)
         answers = 0
@@ -126,7 +126,7 @@ class Rounds:
             async with asyncio.timeout(LOAD_LIMIT):
                 await asyncio.gather(*(worker.run(stopped, answered) for worker in workers))
         except TimeoutError:
-            self.report.wrong.append(f"only {answers} of {target} answers came within {LOAD_LIMIT:g} s")
+            self.report.wrong.append(f"only {answers} of {target} responses arrived within {LOAD_LIMIT:g} s")
         finally:
             broken = [f"a connection broke before the kill: {worker.broken}" for worker in workers if worker.broken]
             self.report.wrong += [] if broken and self._ended() else broken
@@ -134,7 +134,7 @@ class Rounds:
         self.report.wrong += [wrong for worker in workers for wrong in worker.wrong]
 
     def _restart(self) -> None:
-        """Start again on the same data; now and then the recovery is itself killed, at some moment of it."""
+        """Restart on the same data. Each attempt has a 20% chance of being killed during recovery."""
         if self._running():
             self.server.kill()
         while self._random.random() < 0.2:
@@ -171,7 +171,7 @@ class Rounds:
                     stream.producers[worker] = sequence - 1, None
 
     def _verify(self, reads: dict[str, Op]) -> None:
-        """Settle unknown outcomes by these reads, and check the history of their streams and related forks."""
+        """Resolve unknown outcomes with these reads, and check the history of their streams and related forks."""
         failed = [read for read in reads.values() if read.outcome == "unknown"]
         self.report.wrong += [f"{read.path}: a read failed with {read.status}: {read.body}" for read in failed]
         settle(self.history.ops, {path: read for path, read in reads.items() if read.outcome != "unknown"})
@@ -191,7 +191,7 @@ class Rounds:
             if "stream-up-to-date" in page.headers:
                 break
             if page.offset == offset:
-                raise BrokenError(f"{path}: a read at {offset} does not go on")
+                raise BrokenError(f"{path}: read at {offset} made no progress")
             offset = page.offset
         op.answered, op.status = self.history.now(time.monotonic()), page.status
         if page.status == head.status == 200 and page.offset == head.offset:
@@ -217,7 +217,7 @@ class Rounds:
             if answer.status not in ({204} if stored else {200, 204} if op.closes else {200}):
                 self.report.wrong.append(
                     f"{stream.path}: last batch {op.producer} ({'' if stored else 'not '}found after a restart) "
-                    f"was sent again and answered {answer.status}: {answer.body[:200]!r}"
+                    f"was retried and returned {answer.status}: {answer.body[:200]!r}"
                 )
             elif op.status in (200, 204):
                 self.report.duplicates += 1

@@ -1,6 +1,6 @@
-"""kill -9 under load: whatever was acknowledged is there after a restart, exactly once.
+"""SIGKILL under load: every acknowledged write is present exactly once after a restart.
 
-KILL_ROUNDS says how many rounds (10; 100 for an acceptance), KILL_SEED repeats a run's choices.
+KILL_ROUNDS sets the number of rounds (default 10; use 100 for acceptance). KILL_SEED replays a run's random choices.
 """
 
 import os
@@ -27,7 +27,7 @@ def test_kill_under_load(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> 
     with capsys.disabled():
         print(report)
     shown = "\n".join(f"- {wrong}" for wrong in report.wrong[:50])
-    assert not report.wrong, f"KILL_SEED={seed}: {len(report.wrong)} contradictions\n{shown}"
+    assert not report.wrong, f"KILL_SEED={seed}: {len(report.wrong)} violations\n{shown}"
     assert report.rounds == rounds
     assert min(report.acknowledged[kind] for kind in ("create", "append", "producer batch")) > 0
     assert report.duplicates > 0

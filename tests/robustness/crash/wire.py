@@ -1,4 +1,4 @@
-"""A small HTTP/1.1 client on a raw connection: fast, and it never sends anything twice by itself."""
+"""A minimal, fast HTTP/1.1 client that never retries."""
 
 import asyncio
 import dataclasses
@@ -9,7 +9,7 @@ LIMIT = 20.0
 
 
 class BrokenError(Exception):
-    """The connection ended or fell silent before a whole answer: what became of the request is not known."""
+    """The connection closed or timed out before the response was complete, so the outcome is unknown."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class Answer:
 
     @property
     def code(self) -> str:
-        """The machine-readable code of an error body, wherever in it that stands."""
+        """The machine-readable error code in the body, whether nested under ``error`` or at the top level."""
         try:
             body = json.loads(self.body)
             error = body.get("error", body)
@@ -38,7 +38,7 @@ class Answer:
 
 
 class Connection:
-    """One keep-alive connection, opened again when it has ended. Requests go one after another."""
+    """A keep-alive connection for sequential requests. It reconnects after it has been closed."""
 
     def __init__(self, host: str, port: int) -> None:
         self._address = host, port
@@ -79,7 +79,7 @@ class Connection:
             elif "content-length" in headers:
                 body = await reader.readexactly(int(headers["content-length"]))
             else:
-                raise ValueError(f"an answer without a length: {head}")
+                raise ValueError(f"response has no length: {head}")
         if headers.get("connection", "").lower() == "close":
             self.close()
         return Answer(status, headers, body)

@@ -1,4 +1,4 @@
-"""Concurrent clients that create, append, produce, close, fork and delete, and write down each answer."""
+"""Concurrent clients that create, append to, close, fork and delete streams, and record every response."""
 
 import asyncio
 import dataclasses
@@ -19,7 +19,7 @@ LAST = "$"
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Stream:
-    """What the workload knows of one stream."""
+    """The workload's view of one stream."""
 
     path: str
     kind: str
@@ -28,7 +28,7 @@ class Stream:
     closed: bool = False
     deleted: bool = False
     producers: dict[int, tuple[int, Op | None]] = dataclasses.field(default_factory=dict)
-    """By worker, the next sequence number and the last batch."""
+    """The next sequence number and the last batch of each worker."""
 
     @property
     def url(self) -> str:
@@ -45,12 +45,12 @@ def as_history_body(messages: list[str]) -> str:
 
 
 def encode(kind: str, body: str) -> bytes:
-    """Return the request body for a body of the history."""
+    """Convert a body from its history format to a request body."""
     return (f'[{body[:-1]}"]' if body and kind == JSON else body).encode()
 
 
 def decode(kind: str, page: bytes) -> str:
-    """Return the body of the history for a response body."""
+    """Convert a response body to its history format."""
     return as_history_body(json.loads(page)) if kind.startswith(JSON) else page.decode(errors="replace")
 
 
@@ -75,14 +75,14 @@ class Pool:
 
 
 class Worker:
-    """One client on one connection, doing one thing after another until it is stopped or cut off."""
+    """A client that runs random operations sequentially until it is stopped or its connection breaks."""
 
     def __init__(self, number: int, seed: str, address: tuple[str, int], history: Recorder, pool: Pool) -> None:
         self.number = number
         self.history, self.pool = history, pool
         self.wrong: list[str] = []
         self.broken = ""
-        """How the connection ended before it was to."""
+        """The connection error, if one occurred before the worker was stopped."""
         self._random = random.Random(f"{seed}/{number}")
         self._label = f"{seed.replace('/', '-')}-{number}"
         self._count = 0
@@ -116,11 +116,15 @@ class Worker:
             self._connection.close()
 
     async def _do(self, op: Op, stream: Stream, method: str, headers: dict[str, str]) -> Answer:
-        """Send one operation and write down how it ended. Raises BrokenError, the outcome unknown, when it did not."""
+        """Send one operation and record its outcome.
+
+        Raises:
+            BrokenError: No complete response arrived. The outcome stays unknown.
+        """
         answer = await self._connection.request(method, stream.url, headers, encode(stream.kind, op.body))
         op.answered, op.status = self.history.now(time.monotonic()), answer.status
         if (found := verdict(op, answer)) is None:
-            self.wrong.append(f"{category(op)} of {op.path} was answered {answer.status}: {answer.body[:200]!r}")
+            self.wrong.append(f"{category(op)} of {op.path} returned {answer.status}: {answer.body[:200]!r}")
         else:
             op.outcome, op.why = found
         if op.outcome == "acked" and op.kind != "delete":
@@ -162,7 +166,7 @@ class Worker:
         if op.outcome == "acked":
             self.pool.streams.append(stream)
             if answer.status != 201:
-                self.wrong.append(f"a new path was answered {answer.status}")
+                self.wrong.append(f"creating a new stream returned {answer.status}")
 
     async def _append(self) -> None:
         if stream := self._usable():
@@ -184,7 +188,7 @@ class Worker:
         if op.outcome == "refused":
             stream.producers[self.number] = sequence, last
         elif answer.status == 204 and not closes:
-            self.wrong.append(f"batch {producer} of {stream.path} was new, yet answered as a duplicate")
+            self.wrong.append(f"new batch {producer} of {stream.path} was reported as a duplicate")
 
     async def _close(self) -> None:
         public = [stream for stream in self.pool.open() if stream.owner is None]
@@ -215,7 +219,7 @@ class Worker:
             await self._do(self._op("delete", stream), stream, "DELETE", {})
 
     async def _make_again(self) -> None:
-        """Delete a stream that only this worker knows, and make it again at the same URL: the old must not return."""
+        """Delete a stream that is private to this worker and recreate it. The old data must never reappear."""
         mine = [stream for stream in self.pool.alive() if stream.owner == self.number]
         if not mine:
             self._count += 1

@@ -1,1 +1,1 @@
-"""Faults of disk, machine and operator, injected into a real node under load; see ``__main__`` and ``kinds``."""
+"""Disk, host and operator faults, injected into a real node under load. ``kinds`` lists them."""

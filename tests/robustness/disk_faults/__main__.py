@@ -1,6 +1,7 @@
-"""``python -m tests.robustness.disk_faults --times 20 [--only KIND] [--seed X]``: injects each kind so often, at random
-moments
-under load, and prints what the node answered, as the table of docs/faults.md. Exit code 1 after a contradiction.
+"""Inject each kind of disk fault into a node under load, and print the results table of docs/faults.md.
+
+Usage: ``python -m tests.robustness.disk_faults --times 20 [--only KIND] [--seed X]``. The exit code is 1 if a guarantee
+is violated.
 """
 
 import argparse
@@ -13,13 +14,13 @@ import tempfile
 import traceback
 from pathlib import Path
 
+from tests.robustness.disk_faults.harness import ContradictionError
 from tests.robustness.disk_faults.kinds import KINDS, Inject
-from tests.robustness.disk_faults.life import ContradictionError
 
 
 @dataclasses.dataclass(slots=True)
 class Verdict:
-    """What became of one kind."""
+    """The outcomes and violations of one fault kind."""
 
     kind: str
     times: int = 0
@@ -27,16 +28,16 @@ class Verdict:
     wrong: list[str] = dataclasses.field(default_factory=list)
 
     def __str__(self) -> str:
-        """A row of the table."""
+        """Format the result as a Markdown table row."""
         told = "<br>".join(f"{count} times: {answer}" for answer, count in self.answers.most_common())
         return f"| {self.kind} | {self.times} | {told} | {len(self.wrong)} |"
 
 
-HEADER = "| fault | times | answer | contradictions |\n|---|---|---|---|"
+HEADER = "| fault | times | outcome | violations |\n|---|---|---|---|"
 
 
 def attack(kind: str, inject: Inject, times: int, seed: str, folder: Path) -> Verdict:
-    """Inject one kind so often, each time into a node of its own; what contradicts stays in ``folder``."""
+    """Inject one kind ``times`` times, each time into a new node. The data of failed runs stays in ``folder``."""
     verdict = Verdict(kind)
     for number in range(times):
         name = "".join(letter if letter.isalnum() else "-" for letter in kind)
@@ -47,7 +48,7 @@ def attack(kind: str, inject: Inject, times: int, seed: str, folder: Path) -> Ve
             answer = inject(place, f"{seed}-{name}-{number}")
         except ContradictionError as error:
             verdict.wrong.append(f"{place}: {error}")
-        except Exception:  # a harness that fails has proven nothing
+        except Exception:  # A harness error proves nothing, so it also counts as a failure.
             verdict.wrong.append(f"{place}: {traceback.format_exc()}")
         else:
             verdict.answers[answer] += 1
@@ -58,15 +59,15 @@ def attack(kind: str, inject: Inject, times: int, seed: str, folder: Path) -> Ve
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.robustness.disk_faults", description=__doc__)
     parser.add_argument("--times", type=int, default=20)
-    parser.add_argument("--only", default="", help="kinds whose names contain this")
-    parser.add_argument("--seed", default=secrets.token_hex(4), help="repeats a run's choices, not its timing")
-    parser.add_argument("--folder", type=Path, help="where the data is; what contradicts stays there")
+    parser.add_argument("--only", default="", help="run only kinds whose name contains this text")
+    parser.add_argument("--seed", default=secrets.token_hex(4), help="replay a run's random choices (not its timing)")
+    parser.add_argument("--folder", type=Path, help="directory for the data; failed runs are kept")
     options = parser.parse_args()
     folder = options.folder or Path(tempfile.mkdtemp(prefix="faults-"))
     print(f"--times {options.times} --seed {options.seed} --folder {folder}", flush=True)
     chosen = {kind: inject for kind, inject in KINDS.items() if options.only in kind}
     if not chosen:
-        parser.error(f"no kind is named so: {', '.join(KINDS)}")
+        parser.error(f"no kind matches {options.only!r}; choose from: {', '.join(KINDS)}")
     print(HEADER, flush=True)
     verdicts = []
     for kind, inject in chosen.items():
@@ -77,7 +78,7 @@ def main() -> int:
         print(f"- {each}")
     if not wrong and options.folder is None:
         shutil.rmtree(folder)
-    print("KEPT" if not wrong else f"BROKEN: see {folder}")
+    print("PASSED" if not wrong else f"FAILED: see {folder}")
     return int(bool(wrong))
 
 

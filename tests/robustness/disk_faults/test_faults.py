@@ -1,7 +1,6 @@
-"""Every kind of fault once, into a node under load; ``python -m tests.robustness.disk_faults`` injects each as often as
-wanted.
+"""One injection of each disk fault kind. ``python -m tests.robustness.disk_faults`` runs any number.
 
-FAULTS_SEED repeats a run's choices. Two kinds mount a small file system, which takes root.
+FAULTS_SEED replays a run's random choices. The two full-disk kinds mount a tmpfs, which requires root.
 """
 
 import os

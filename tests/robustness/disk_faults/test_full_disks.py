@@ -1,4 +1,4 @@
-"""The disk of one of three runs full (tmpfs; that takes root): others lead, it reads on, and it catches up."""
+"""Full disks in a three-node cluster. The tests mount a tmpfs, which requires root."""
 
 import asyncio
 import json
@@ -14,7 +14,7 @@ from durable_streams_client import Client
 from durable_streams_cluster.storage.ballast import measure
 from tests.cluster.cli.test_admin import admin
 from tests.e2e.three_nodes import readiness, three
-from tests.robustness.disk_faults.full import small_disk
+from tests.robustness.disk_faults.disk_full import small_disk
 from tests.support.cluster_process import running_cluster
 from tests.support.server_process import LOOPBACK, Server, until
 
@@ -35,7 +35,7 @@ def leader(servers: dict[str, Server]) -> str:
 
 
 def room(server: Server) -> dict[str, int]:
-    """The metrics of its disk, by name."""
+    """Return the node's disk metrics by name, without their common prefix."""
     text = httpx.get(f"{server.ops_url}/metrics").text
     return {
         name: int(float(number))
@@ -48,13 +48,13 @@ def full(server: Server) -> bool:
 
 
 class Hog:
-    """Something else on the disk."""
+    """A file that consumes disk space, standing in for another process."""
 
     def __init__(self, disk: Path) -> None:
         self._file = disk / "hog"
 
     def leave(self, server: Server, share: float) -> None:
-        """Let so much be free, of what the node wants; it moves that meanwhile, so until it is so."""
+        """Resize the file until free space is ``share`` times the node's reserve, which can change meanwhile."""
 
         def is_so() -> bool:
             wanted = room(server)["reserve_bytes"]
@@ -64,14 +64,14 @@ class Hog:
                 file.truncate(max(0, size + excess)) if excess < 0 else file.write(bytes(excess))
             return abs(excess) < wanted // 20
 
-        until(is_so, f"there is never {share:.0%} of the reserve")
+        until(is_so, f"free space did not reach {share:.0%} of the reserve")
 
     def go(self) -> None:
         self._file.unlink()
 
 
 class Follower(threading.Thread):
-    """Reads ``s`` as it comes until it is closed; it began at the node with the small disk, which gets behind."""
+    """A consumer of stream ``s``. It starts on the node with the small disk, which later lags."""
 
     def __init__(self, server: Server) -> None:
         super().__init__()
@@ -83,7 +83,7 @@ class Follower(threading.Thread):
         asyncio.run(self._follow())
 
     def end(self, server: Server) -> str:
-        """Close the stream; all that was read."""
+        """Close the stream and return everything that was read."""
         httpx.post(server.stream("s"), headers={"stream-closed": "true"}).raise_for_status()
         self.join()
         return self.heard.decode()
@@ -110,7 +110,7 @@ def test_one_disk_runs_full_and_the_cluster_goes_on(tmp_path: Path) -> None:
                 httpx.post(at.stream("s"), headers=TEXT, content=word).raise_for_status()
                 written += word
 
-            # It runs full, and no append is refused: neither by the one that leads, nor while another takes over.
+            # As the disk fills up, no append is rejected, either by the leader or during the leadership transfer.
             assert leader(servers) == "n1"
             hog.leave(small, 1.12)
 
@@ -118,15 +118,15 @@ def test_one_disk_runs_full_and_the_cluster_goes_on(tmp_path: Path) -> None:
                 write(small)
                 return leader(servers) not in ("", "n1")
 
-            until(moved, "nobody else leads")
+            until(moved, "leadership was not transferred")
             hog.leave(small, 0.8)
-            until(lambda: room(small)["writes_rejected"] == 1, "it does not know")
+            until(lambda: room(small)["writes_rejected"] == 1, "node did not detect low disk space")
             for at in servers.values():
                 write(at)
                 assert httpx.get(at.stream("s")).text == written
             assert "too little to be the leader" in readiness(small)
 
-            # What others append fills the rest of it, until nothing more is taken; and they go on.
+            # Appends through the other nodes fill the disk until the node stops accepting entries. The others continue.
             others = [each for each in servers.values() if each is not small]
             httpx.put(others[0].stream("large"), headers=TEXT).raise_for_status()
             chance = Random(1)
@@ -136,16 +136,16 @@ def test_one_disk_runs_full_and_the_cluster_goes_on(tmp_path: Path) -> None:
                     httpx.post(at.stream("large"), headers=TEXT, content=chance.randbytes(LARGE)).raise_for_status()
                 return full(small)
 
-            until(filled, "it takes whatever it is sent")
+            until(filled, "follower kept accepting entries")
             for _ in range(20):
                 filled()
                 for at in others:
                     write(at)
                     assert httpx.get(at.stream("s")).text == written
             assert full(small)
-            until(lambda: follower.heard.decode() == written, "who reads live there hears nothing")
+            until(lambda: follower.heard.decode() == written, "consumer on the lagging node missed data")
 
-            # It lives, says so, and shows nothing that is old.
+            # The node stays alive, reports the problem, and serves no stale reads.
             assert httpx.get(small.stream("s"), timeout=60).status_code == 503
             answer = httpx.get(f"{small.ops_url}/readyz?verbose")
             assert answer.status_code == 503
@@ -155,10 +155,10 @@ def test_one_disk_runs_full_and_the_cluster_goes_on(tmp_path: Path) -> None:
             assert next(row for row in rows if row["node"] == "n1")["lag"] > 0
             assert httpx.get(f"{small.ops_url}/livez").status_code == 200
 
-            # There is room again.
+            # Free the disk space.
             hog.go()
-            until(lambda: not full(small), "it does not know")
-            until(lambda: httpx.get(small.stream("s"), timeout=60).status_code == 200, "it does not catch up")
+            until(lambda: not full(small), "node did not detect the freed space")
+            until(lambda: httpx.get(small.stream("s"), timeout=60).status_code == 200, "node did not catch up")
             assert httpx.get(small.stream("s")).text == written
             write(small)
             assert follower.end(small) == written
@@ -167,7 +167,10 @@ def test_one_disk_runs_full_and_the_cluster_goes_on(tmp_path: Path) -> None:
 
 
 def test_three_nodes_on_one_full_disk_refuse_read_on_and_find_room_again(tmp_path: Path) -> None:
-    """As of ``cluster up`` on a laptop: nobody has room, so the lead stays where it is. A reserve has to do for all."""
+    """Share one disk, as ``cluster up`` does on a laptop.
+
+    No node has free space, so leadership must not move. The reserve must be large enough for all three nodes.
+    """
     with (
         small_disk(tmp_path, 480) as disk,
         running_cluster(folder=disk, disk_reserve=f"{2 * RESERVE_MIB}MiB") as cluster,
@@ -186,7 +189,7 @@ def test_three_nodes_on_one_full_disk_refuse_read_on_and_find_room_again(tmp_pat
             assert {answer.status_code for answer in answers} <= {204, 429, 507}
             return all(answer.status_code == 507 for answer in answers)
 
-        until(refused, "appends are taken for ever")
+        until(refused, "appends were never rejected")
         before = json.loads(admin(cluster.targets, "status", "-o", "json"))["term"]
         for _ in range(10):
             refused()
@@ -195,7 +198,7 @@ def test_three_nodes_on_one_full_disk_refuse_read_on_and_find_room_again(tmp_pat
                     assert answer.status_code == 200
                 assert httpx.head(stream).headers["stream-next-offset"].endswith(f"{stored * LARGE:016d}")
         status = json.loads(admin(cluster.targets, "status", "-o", "json"))
-        assert status["term"] == before, "the lead goes round and round"
+        assert status["term"] == before, "leadership moved although no node has free space"
         assert all(row["reachable"] for row in status["members"])
         httpx.delete(streams[1]).raise_for_status()
 
@@ -203,4 +206,4 @@ def test_three_nodes_on_one_full_disk_refuse_read_on_and_find_room_again(tmp_pat
             made = httpx.put(f"{cluster.urls[2]}/v1/stream/t", headers=TEXT, content=bytes(LARGE), timeout=60)
             return made.status_code in {200, 201}
 
-        until(taken_again, "what is deleted gives no room back")
+        until(taken_again, "deleting the stream freed no space")

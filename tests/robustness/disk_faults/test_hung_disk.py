@@ -1,4 +1,4 @@
-"""A disk that stops answering in the middle of RocksDB's own work: the node ends all the same, and lost nothing."""
+"""A disk that hangs during RocksDB's background work. The node must still shut down, and must lose no data."""
 
 import http.client
 import os
@@ -18,7 +18,7 @@ FLUSH_BYTES, KEPT_LOG_BYTES = 1_000_000, 100_000
 
 
 class ShimmedServer(Server):
-    """A node that writes table files soon, with the shim between it and its disk."""
+    """A node that runs under the shim and flushes its memtables early."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
@@ -64,14 +64,14 @@ def test_a_table_file_that_hangs_does_not_hold_the_process(tmp_path: Path) -> No
     assert ask(server, "PUT", "a")[0] == 201
     rule = server.shim.rule(Rule({Kind.WRITE, Kind.SYNC, Kind.CREATE}, "*.sst", delay_ms=HANGS_MS))
     stored = b""
-    for number in range(20):  # two memtables wait to be written out, then the disk's thread does
+    for number in range(20):  # Once two memtables are waiting to be flushed, the disk thread blocks too.
         chunk = bytes([number]) + os.urandom(FLUSH_BYTES // 2)
         status, _ = ask(server, "POST", "a", chunk)
         if status != 204:
             break
         stored += chunk
-    assert status in (429, 503, 409), "admission closes"
-    assert server.shim.counts(rule)[1], "the disk hangs"
+    assert status in (429, 503, 409), "writes were not rejected"
+    assert server.shim.counts(rule)[1], "the delay rule did not fire"
     assert process.terminate(60) == 1
     assert "the disk is not responding" in process.errors
     server.shim.clear()

@@ -1,1 +1,1 @@
-"""Power loss for real processes: a shim that keeps a journal of the disk, and a cut that drops what was not synced."""
+"""Power loss tests: a shim journals a real process's file I/O, and a simulated power cut drops unsynced data."""

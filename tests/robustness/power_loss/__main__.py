@@ -1,4 +1,7 @@
-"""``python -m tests.robustness.power_loss --rounds 50 --seed X``: a line for each round, figures, and a verdict."""
+"""Cut the power of a node under load repeatedly, and print one line per round and a summary.
+
+Usage: ``python -m tests.robustness.power_loss --rounds 50 --seed X``.
+"""
 
 import argparse
 import secrets
@@ -7,14 +10,14 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.robustness.power_loss.lives import attack
+from tests.robustness.power_loss.runner import attack
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.robustness.power_loss", description=__doc__)
     parser.add_argument("--rounds", type=int, default=50)
-    parser.add_argument("--seed", default=secrets.token_hex(4), help="repeats a run's choices, not its timing")
-    parser.add_argument("--folder", type=Path, help="where the data is; it stays there after a contradiction")
+    parser.add_argument("--seed", default=secrets.token_hex(4), help="replay a run's random choices (not its timing)")
+    parser.add_argument("--folder", type=Path, help="directory for the data; kept after a violation")
     options = parser.parse_args()
     folder = options.folder or Path(tempfile.mkdtemp(prefix="power-"))
     print(f"--rounds {options.rounds} --seed {options.seed} --folder {folder}", flush=True)
@@ -24,7 +27,7 @@ def main() -> int:
         print(f"- {wrong}")
     if not figures.wrong and options.folder is None:
         shutil.rmtree(folder)
-    print("KEPT" if not figures.wrong else f"BROKEN: see {folder}")
+    print("PASSED" if not figures.wrong else f"FAILED: see {folder}")
     return int(bool(figures.wrong))
 
 

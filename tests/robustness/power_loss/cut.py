@@ -1,16 +1,17 @@
-"""What a power cut may leave of a disk: everything that was synced, and of the rest whatever chance wants.
+"""Simulation of a power cut: all synced data survives, and a random part of the unsynced data.
 
-Each file and each directory is damaged by itself, as a disk does that has written some pages back and others not:
+Each file and directory is treated independently, like on a disk that has written back only some pages:
 
-* bytes: none of what was not synced, all of it, a prefix, or each page (or sector) in some earlier state, with the
-  length at any state it had; what was never written back reads as zeros, or now and then as garbage;
-* names: none of what was not synced, all, a prefix, or any selection: a file may be missing though its bytes were
-  synced, an old name may be back, a removed file may be there again.
+* File content: none, all or a prefix of the unsynced changes survive. Alternatively, each page (or sector) reverts to
+  some earlier state, and the file has any of its earlier lengths. Pages that were never written back read as zeros, or
+  occasionally as garbage.
+* Directory entries: none, all, a prefix or any subset of the unsynced changes survive. A file can be missing although
+  its content was synced, an old name can return, and a deleted file can reappear.
 
-A rename is one change: it happened or not, and if it did then so did every change of names before it in the same
-directory. File systems with a journal (ext4, XFS, Btrfs) keep that order, POSIX does not promise it, and RocksDB counts
-on it: it makes a MANIFEST, renames a file to CURRENT, and only then syncs the directory. Other changes of names are
-taken one by one. Bytes and length that were synced stay as they were synced.
+A rename is atomic. If it survives, so does every earlier change to the entries of the same directory. Journaling file
+systems (ext4, XFS, Btrfs) preserve that order, although POSIX does not guarantee it. RocksDB relies on it: it creates a
+MANIFEST, renames a file to CURRENT, and only then syncs the directory. Other directory changes survive independently of
+each other. Synced content and lengths are preserved.
 """
 
 import dataclasses
@@ -27,7 +28,7 @@ from tests.robustness.power_loss.shim import Kind, Shim
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Weights:
-    """What is done to a file, and to the names in a directory, and how often."""
+    """Relative weights of the possible outcomes for file content and for directory entries."""
 
     content: Mapping[str, int]
     names: Mapping[str, int]
@@ -38,7 +39,7 @@ LAWFUL: Final = Weights(
     names={"nothing": 3, "prefix": 3, "any": 2, "all": 2},
 )
 NOTHING: Final = Weights(content={"nothing": 1}, names={"nothing": 1})
-"""All that may be dropped is dropped."""
+"""Weights that drop all unsynced changes."""
 NAMES_ONLY: Final = Weights(content={"nothing": 1}, names={"all": 1})
 
 PAGE, SECTOR = 4096, 512
@@ -46,20 +47,20 @@ PAGE, SECTOR = 4096, 512
 
 @dataclasses.dataclass(slots=True)
 class Loss:
-    """What one cut did, in bytes and counts."""
+    """Statistics on the data that a power cut dropped."""
 
     unsynced: int = 0
     dropped: int = 0
-    """Bytes that were written, not synced, and are not there as they were written."""
+    """Number of unsynced bytes that did not survive unchanged."""
     files: int = 0
     names: int = 0
-    """Changes of names that were undone."""
+    """Number of directory changes that were reverted."""
     wals: int = 0
-    """Write-ahead log files that lost something."""
+    """Number of WAL files that lost data."""
     wal_unsynced: int = 0
     wal_dropped: int = 0
     switches: int = 0
-    """Write-ahead log files begun while the process ran, the first one of each start apart."""
+    """Number of WAL files created, excluding the first one of each start."""
     syncs: int = 0
 
     def add(self, other: "Loss") -> None:
@@ -69,35 +70,41 @@ class Loss:
     def __str__(self) -> str:
         return (
             f"{self.unsynced} bytes unsynced, {self.dropped} dropped from {self.files} files (WALs: {self.wal_dropped} "
-            f"of {self.wal_unsynced}, from {self.wals}), {self.names} changes of names undone; "
+            f"of {self.wal_unsynced}, from {self.wals}), {self.names} directory changes reverted; "
             f"{self.switches} WAL switches, {self.syncs} syncs"
         )
 
 
 class Disk:
-    """A watched folder that can lose its power, again and again."""
+    """A journaled directory that can undergo repeated power cuts."""
 
     def __init__(self, shim: Shim) -> None:
-        assert shim.journal is not None, "a cut needs a journal"
+        assert shim.journal is not None, "a power cut requires a journal"
         self._shim = shim
         self._journal = shim.journal
         self.before = Snapshot.take(shim.root)
 
     def settle(self) -> None:
-        """After the end of a process that is not followed by a cut."""
+        """Resolve pending journal records. Call this after a process exit that is not followed by a power cut."""
         settle(self._journal, self._shim.root)
 
     def model(self) -> Model:
-        """What is on the disk, and what of it is durable. No process may be running.
+        """Return a model of the disk's content and of its durable part. No process may be running.
 
         Raises:
-            JournalError: the shim missed something.
+            JournalError: The shim missed a change.
         """
         self.settle()
         return Model(self.before, self._journal, self._shim.root, self._shim.graveyard)
 
     def cut(self, chance: random.Random, weights: Weights = LAWFUL, model: Model | None = None) -> Loss:
-        """Make the folder what a power cut leaves of it; raises as ``model``, which may be given if it was called."""
+        """Replace the directory with one possible outcome of a power cut.
+
+        Pass ``model`` to reuse a model that has already been built.
+
+        Raises:
+            JournalError: The shim missed a change.
+        """
         root = self._shim.root
         fresh, stale = root.with_name(root.name + ".new"), root.with_name(root.name + ".old")
         loss = leave(model or self.model(), fresh, chance, weights)
@@ -112,9 +119,10 @@ class Disk:
 
 
 def leave(model: Model, into: Path, chance: random.Random, weights: Weights = LAWFUL, *, link: bool = True) -> Loss:
-    """Make a folder of what a power cut may leave of a disk.
+    """Write one possible outcome of a power cut to the new directory ``into``.
 
-    Files that lost nothing are linked when ``link``; otherwise only table files are, which nobody ever changes.
+    If ``link`` is true, files that lost nothing are hard-linked instead of copied. Intact SST files are always linked,
+    because they are immutable.
     """
     loss = Loss(
         switches=max(0, model.count(Kind.CREATE, ".log") - model.count(Kind.START)), syncs=model.count(Kind.SYNC)
@@ -122,7 +130,7 @@ def leave(model: Model, into: Path, chance: random.Random, weights: Weights = LA
     names = choose_names(model, chance, loss, weights.names)
     into.mkdir()
     made: dict[int, Path] = {}
-    for name in sorted(names):  # a directory comes before what is in it
+    for name in sorted(names):  # A directory sorts before its entries.
         path, inode = into / name, names[name]
         if inode == DIRECTORY:
             path.mkdir()
@@ -143,7 +151,7 @@ def leave(model: Model, into: Path, chance: random.Random, weights: Weights = LA
 
 
 def choose_names(model: Model, chance: random.Random, loss: Loss, weights: Mapping[str, int]) -> dict[str, int]:
-    """Names after the cut."""
+    """Choose the directory entries that survive the power cut."""
     keep = {change.at for change in model.naming if change.synced}
     unsynced: dict[str, list[Change]] = {}
     for change in model.naming:
@@ -164,7 +172,7 @@ def choose_names(model: Model, chance: random.Random, loss: Loss, weights: Mappi
     for change in model.naming:
         if change.at in keep:
             rename(names, change)
-    for name in sorted(names):  # a directory comes before what is in it
+    for name in sorted(names):  # A directory sorts before its entries.
         parent = name.rpartition("/")[0]
         if parent and names.get(parent) != DIRECTORY:
             del names[name]
@@ -172,7 +180,7 @@ def choose_names(model: Model, chance: random.Random, loss: Loss, weights: Mappi
 
 
 def choose_content(file: File, chance: random.Random, loss: Loss, weights: Mapping[str, int]) -> bytes:
-    """The bytes of one file after the cut."""
+    """Choose the content of one file after the power cut."""
     unsynced = file.unsynced
     if not unsynced:
         return file.content
@@ -205,7 +213,10 @@ def _pick(weights: Mapping[str, int], chance: random.Random) -> str:
 
 
 def _prefix(file: File, count: int, last: int) -> bytes:
-    """Every synced change and the first of the others; of the last of those, if it is a write, so many bytes."""
+    """Return the content with all synced changes and the first ``count`` unsynced changes applied.
+
+    If the last of these unsynced changes is a write, only its first ``last`` bytes are applied.
+    """
     work = bytearray(file.base)
     unsynced = file.unsynced
     left = {change.at for change in unsynced[count:]}
@@ -217,7 +228,7 @@ def _prefix(file: File, count: int, last: int) -> bytes:
 
 
 def _apply(work: bytearray, change: Change, only: int | None = None) -> None:
-    """A change on bytes that others before it may be missing from; of a write, perhaps only the first bytes."""
+    """Apply a change to content that may lack earlier changes. ``only`` limits a write to its first bytes."""
     size = change.result if only is None else only
     if change.kind is Kind.TRUNCATE:
         del work[change.offset :]
@@ -228,7 +239,7 @@ def _apply(work: bytearray, change: Change, only: int | None = None) -> None:
 
 
 class _Pages:
-    """Up to which unsynced change each page was written back; drawn when first asked for."""
+    """The number of unsynced changes that were written back to each page, chosen randomly on first use."""
 
     def __init__(self, how: str, unit: int, last: int, chance: random.Random) -> None:
         self.unit = unit
@@ -236,7 +247,7 @@ class _Pages:
         self._upto: dict[int, int] = {}
 
     def holds(self, page: int, number: int) -> bool:
-        """Whether the unsynced change of this number reached the page."""
+        """Return whether the unsynced change with index ``number`` was written back to the page."""
         if page not in self._upto:
             if self._how == "holes":
                 self._upto[page] = 0 if self._chance.random() < 0.15 else self._last
@@ -245,11 +256,11 @@ class _Pages:
         return self._upto[page] > number
 
     def never(self) -> list[int]:
-        """Pages that none reached."""
+        """Return the pages to which no change was written back."""
         return [page for page, upto in self._upto.items() if upto == 0]
 
     def spans(self, start: int, end: int, number: int) -> Iterator[tuple[int, int]]:
-        """The parts of a range that the change of this number reached."""
+        """Yield the parts of a byte range to which the change with index ``number`` was written back."""
         while start < end:
             until = min(end, (start // self.unit + 1) * self.unit)
             if self.holds(start // self.unit, number):
@@ -258,9 +269,10 @@ class _Pages:
 
 
 def _pages(file: File, how: str, chance: random.Random) -> bytes:
-    """Each page as it was after some change, all of them independent; and a length that the file had.
+    """Return content in which each page is independently in some earlier state, with one of the earlier lengths.
 
-    ``holes`` leaves most pages and the length as they were last; ``garbage`` puts random bytes where nothing was.
+    Mode ``holes`` keeps the final length and the final state of most pages. Mode ``garbage`` fills pages that were
+    never written back with random bytes.
     """
     unsynced = file.unsynced
     pages = _Pages(how, chance.choice([PAGE, PAGE, SECTOR]), len(unsynced), chance)
@@ -277,7 +289,7 @@ def _pages(file: File, how: str, chance: random.Random) -> bytes:
         for start, until in pages.spans(change.offset, end, number):
             work.extend(bytes(max(0, start - len(work))))
             new = change.new[start - change.offset : until - change.offset]
-            # Behind a cut the pages it reached are empty.
+            # A truncation zeroes the pages that it reached.
             work[start:until] = new if change.kind is Kind.WRITE else bytes(until - start)
         number += 1
     work.extend(bytes(max(0, size - len(work))))

@@ -1,8 +1,8 @@
-"""Read what shim.c wrote down, prove that it saw everything, and tell what of it is durable.
+"""Parsing and verification of the journal that shim.c writes, and a model of which changes are durable.
 
-The proof is made before every cut: replayed from the state before it, the journal must lead exactly to the files and
-names that are there; undone from there, exactly to the state before it. A change that the shim did not see breaks one
-of the two, and ``JournalError`` says which file.
+The journal is verified before every power cut. Replaying it from the baseline must produce exactly the current files
+and directory entries, and undoing it must produce exactly the baseline. A change that the shim missed breaks one of the
+two checks, and ``JournalError`` names the file.
 """
 
 import copy
@@ -19,7 +19,7 @@ from typing import Final
 from tests.robustness.power_loss.shim import Kind
 
 DIRECTORY: Final = 0
-"""What stands for a directory where a file has its inode."""
+"""Placeholder that is stored for a directory instead of an inode number."""
 PENDING, DONE, FAILED = range(3)
 SYNCS: Final = frozenset({Kind.SYNC, Kind.SYNC_ALL})
 NAMES: Final = frozenset({Kind.CREATE, Kind.RENAME, Kind.UNLINK, Kind.MKDIR, Kind.RMDIR, Kind.LINK})
@@ -31,12 +31,12 @@ _STATE_AT, _INODE_AT, _RESULT_AT = 16, 24, 56
 
 
 class JournalError(AssertionError):
-    """The shim missed a change, or met a call that it does not know: what it says about the disk cannot be trusted."""
+    """The shim missed a change or encountered an unsupported call, so its journal cannot be trusted."""
 
 
 @dataclasses.dataclass(slots=True)
 class Change:
-    """One record. ``synced`` is found out by ``Model``."""
+    """One journal record (``struct record`` in shim.c). ``Model`` sets ``synced`` and ``lost``."""
 
     at: int
     kind: Kind
@@ -52,22 +52,22 @@ class Change:
     new: memoryview
     synced: bool = False
     lost: bool = False
-    """A sync of it failed: later ones that succeed mean nothing to it, for the kernel has forgotten it."""
+    """Whether an fsync of this change failed. Later fsyncs cannot make it durable, because the kernel dropped it."""
 
     @property
     def after(self) -> int:
-        """The length of the file after it."""
+        """The length of the file after the change."""
         return self.offset if self.kind is Kind.TRUNCATE else max(self.before, self.offset + self.result)
 
     @property
     def parent(self) -> str:
-        """The directory of the name."""
+        """The parent directory of ``path``."""
         return self.path.rpartition("/")[0]
 
     def undo(self, content: bytearray) -> None:
-        """Take it back from the content that it led to."""
+        """Revert the change in ``content``, which must be the state just after it."""
         if len(content) != self.after:
-            raise JournalError(f"{self.path}: {len(content)} bytes where the journal has {self.after}")
+            raise JournalError(f"{self.path}: length is {len(content)} bytes, but the journal expects {self.after}")
         if self.kind is Kind.WRITE:
             del content[self.before :]
             content[self.offset : self.offset + len(self.old)] = self.old
@@ -76,9 +76,9 @@ class Change:
             content += self.old
 
     def redo(self, content: bytearray) -> None:
-        """Make it again, from the content that it met."""
+        """Apply the change to ``content``, which must be the state just before it."""
         if len(content) != self.before or content[self.offset : self.offset + len(self.old)] != self.old:
-            raise JournalError(f"{self.path}: the journal has other bytes before the change at {self.offset}")
+            raise JournalError(f"{self.path}: content differs from the journal before the change at {self.offset}")
         if self.kind is Kind.WRITE:
             content.extend(bytes(max(0, self.offset - self.before)))
             content[self.offset : self.offset + self.result] = self.new[: self.result]
@@ -89,16 +89,16 @@ class Change:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Snapshot:
-    """What is on the disk, all of it durable."""
+    """A fully durable state of the disk."""
 
     names: Mapping[str, int]
-    """Name below the root → inode, or ``DIRECTORY``."""
+    """The inode number, or ``DIRECTORY``, of each path relative to the root."""
     contents: Mapping[int, tuple[int, int]]
-    """Inode → length and checksum."""
+    """The length and checksum of each file, by inode number."""
 
     @classmethod
     def take(cls, root: Path) -> "Snapshot":
-        """Of the folder as it is, while no process changes it."""
+        """Capture the current state of ``root``. No process may be modifying it."""
         names = list_names(root)
         files = {inode: root / name for name, inode in names.items() if inode != DIRECTORY}
         return cls(names, {inode: summary(path.read_bytes()) for inode, path in files.items()})
@@ -106,15 +106,15 @@ class Snapshot:
 
 @dataclasses.dataclass(slots=True)
 class File:
-    """One file that was there, with or without a name."""
+    """A file that existed during the journal. It may have been unlinked since."""
 
     where: Path
     content: bytes
     base: bytes
-    """Before the first change."""
+    """The content before the first change."""
     changes: list[Change]
     changed_later: bool = False
-    """What is in ``where`` has gone on since."""
+    """Whether the file at ``where`` has later changes that ``content`` does not include."""
 
     @property
     def unsynced(self) -> list[Change]:
@@ -122,7 +122,7 @@ class File:
 
 
 def list_names(root: Path) -> dict[str, int]:
-    """Every name below the root, the root itself apart."""
+    """Return the inode number, or ``DIRECTORY``, of every path under ``root``."""
     found: dict[str, int] = {}
     for folder, _, _ in os.walk(root):
         with os.scandir(folder) as entries:
@@ -137,14 +137,14 @@ def summary(content: bytes) -> tuple[int, int]:
 
 
 def read(journal: Path) -> list[Change]:
-    """Every record; empty when nothing was journalled yet."""
+    """Return all records, or an empty list if the journal does not exist yet."""
     return [change for change, _ in _records(_load(journal))]
 
 
 def settle(journal: Path, root: Path) -> None:
-    """Find out whether the change that a killed process was making happened, and put that into the journal.
+    """Determine whether the change that a killed process left pending took effect, and update its record.
 
-    To be called after every end of a process, before the next begins.
+    Call this after every process exit, before the next process starts.
     """
     if not journal.exists():
         return
@@ -164,7 +164,7 @@ def _put(whole: mmap.mmap, at: int, kind: str, value: int) -> None:
 
 
 def _happened(change: Change, root: Path) -> int:
-    """For a write, how many bytes of it; otherwise 1 or 0."""
+    """Return the number of bytes that a pending write stored. For other changes, return 1 if applied, else 0."""
     path, target = root / change.path, root / change.target
     match change.kind:
         case Kind.WRITE:
@@ -204,39 +204,39 @@ def _records(content: bytes) -> Iterator[tuple[Change, int]]:
             start += part
         path, target = (bytes(part).decode() for part in ends[:2])
         if kind == Kind.UNKNOWN:
-            raise JournalError(f"the shim does not know: {path} ({target})")
+            raise JournalError(f"unsupported call: {path} ({target})")
         made = Change(at, Kind(kind), state, inode, second, offset, before, result, path, target, ends[2], ends[3])
         yield made, at
         at += size
 
 
 class Model:
-    """The disk after a process has ended: proven complete, every change marked as synced or not."""
+    """A verified model of the disk after a process has exited, with every change marked as synced or unsynced."""
 
     def __init__(self, before: Snapshot, journal: Path, root: Path, graveyard: Path) -> None:
-        """Read, replay and compare.
+        """Read the journal and verify it against the disk.
 
         Args:
-            before: the state at the beginning of the journal.
-            journal: as the shim wrote it, settled.
-            root: the watched folder.
-            graveyard: where files without a name are kept.
+            before: The state at the start of the journal.
+            journal: The journal file, with no pending records except fsyncs.
+            root: The watched directory.
+            graveyard: The directory in which the shim keeps unlinked files.
 
         Raises:
-            JournalError: the journal does not lead from there to here.
+            JournalError: Replaying the journal does not produce the current state.
         """
         self.before = before
         self.root = root
         self.records = read(journal)
         self.naming: list[Change] = []
-        """Changes of names, in order."""
+        """Changes to directory entries, in order."""
         self.files: dict[int, File] = {}
         changes = self._sort_out()
         self._check_names()
         self._check_files(changes, graveyard)
 
     def at(self, moment: int) -> "Model":
-        """The same disk earlier: when the journal had come to this byte. A sync counts when it had ended before."""
+        """Return the model at an earlier journal position. Only fsyncs that had completed by then count."""
         past = copy.copy(self)
         past.naming, past.files = [], {}
         past.records = [
@@ -262,11 +262,11 @@ class Model:
         return past
 
     def count(self, kind: Kind, ending: str = "") -> int:
-        """How many changes of this kind were made to files whose names end so."""
+        """Return the number of completed changes of one kind to files with the given suffix."""
         return sum(each.kind is kind and each.state == DONE and each.path.endswith(ending) for each in self.records)
 
     def _sort_out(self) -> dict[int, list[Change]]:
-        """Changes by inode, with ``synced`` set; and the changes of names."""
+        """Set ``synced`` on each change, collect the directory changes, and return the content changes by inode."""
         changes: dict[int, list[Change]] = {}
         for record in self.records:
             if record.kind in SYNCS:
@@ -275,7 +275,7 @@ class Model:
                     change.lost = change.lost or record.state == FAILED
                     change.synced = change.synced or (record.state == DONE and not change.lost)
             elif record.state != DONE:
-                assert record.state == FAILED, f"{record.kind.name} of {record.path} was not settled"
+                assert record.state == FAILED, f"{record.kind.name} of {record.path} is still pending"
             elif record.kind in NAMES:
                 self.naming.append(record)
             elif record.kind in {Kind.WRITE, Kind.TRUNCATE}:
@@ -283,9 +283,9 @@ class Model:
         return changes
 
     def _covered(self, sync: Change, changes: Mapping[int, list[Change]]) -> list[Change]:
-        """What a sync makes durable: everything of its file or directory before it."""
+        """Return the changes that an fsync makes durable: the earlier unsynced changes of its file or directory."""
         if sync.kind is Kind.SYNC_ALL:
-            covered = [*self.naming, *(change for each in changes.values() for change in each)]
+            covered = [*self.naming, *(change for per_file in changes.values() for change in per_file)]
         elif sync.second:
             covered = [change for change in self.naming if change.parent == sync.path]
         else:
@@ -299,13 +299,13 @@ class Model:
         found = list_names(self.root)
         if names != found:
             wrong = {name for name in names.keys() | found.keys() if names.get(name) != found.get(name)}
-            raise JournalError(f"names that the journal does not lead to: {sorted(wrong)}")
+            raise JournalError(f"directory entries differ from the journal: {sorted(wrong)}")
 
     def _check_files(self, changes: Mapping[int, list[Change]], graveyard: Path) -> None:
         places = {inode: self.root / name for name, inode in list_names(self.root).items() if inode != DIRECTORY}
         places |= {int(each.name): each for each in graveyard.iterdir()}
         for inode in changes.keys() - places.keys():
-            raise JournalError(f"{changes[inode][0].path} (inode {inode}) is nowhere")
+            raise JournalError(f"{changes[inode][0].path} (inode {inode}) is missing")
         for inode, place in places.items():
             content, made = place.read_bytes(), changes.get(inode, [])
             work = bytearray(content)
@@ -313,17 +313,17 @@ class Model:
                 change.undo(work)
             base = bytes(work)
             if summary(base) != self.before.contents.get(inode, summary(b"")):
-                raise JournalError(f"{place}: the journal does not lead back to what it was")
+                raise JournalError(f"{place}: undoing the journal does not restore the baseline")
             for change in made:
                 change.redo(work)
             if work != content:
-                raise JournalError(f"{place}: the journal does not lead to what it is")
+                raise JournalError(f"{place}: replaying the journal does not produce the current content")
             assert stat.S_ISREG(place.stat().st_mode)
             self.files[inode] = File(place, content, base, made)
 
 
 def rename(names: dict[str, int], change: Change) -> None:
-    """Make one change of names; one that cannot be, because others before it were left out, changes nothing."""
+    """Apply one directory change to ``names``, tolerating that earlier changes may have been dropped."""
     match change.kind:
         case Kind.CREATE:
             names[change.path] = change.inode

@@ -1,9 +1,10 @@
-"""The same node with smaller sizes: ``python -m tests.robustness.power_loss.node FLUSH_BYTES KEPT_LOG_BYTES serve
-...``.
+"""A node entry point with scaled-down storage limits.
 
-A node starts a new write-ahead log when 64 MiB are in memtables, and drops entries of Raft's log when twice 16 MiB are
-there. A round of load writes a few hundred KiB, so that neither would ever happen near a power cut. No setting exists
-for either, and none is wanted only for tests; here the two are replaced, and nothing else.
+Usage: ``python -m tests.robustness.power_loss.node FLUSH_BYTES RETAINED_LOG_BYTES serve ...``.
+
+By default, a node switches to a new WAL when its memtables hold 64 MiB, and compacts the Raft log when that reaches
+twice 16 MiB. One round writes only a few hundred KiB, so neither would happen near a power cut. The two values are
+patched because they are not settings, and tests alone do not justify adding any.
 """
 
 import sys
@@ -18,18 +19,19 @@ from durable_streams_cluster.storage.rocksdb.store import RocksKv
 
 
 class SmallKv(RocksKv):
-    """A store that starts a new write-ahead log soon."""
+    """A store that flushes its memtables, and so switches WAL files, early."""
 
     soon = 64 * MIB
 
     @classmethod
     def open(cls, path: Path, **more: Any) -> Self:
-        # Without a plan for the disk there is no ballast: hundreds of MiB that say nothing would be in every cut.
+        # Pass no disk plan, so that there is no ballast file. Every power cut would have to process its hundreds of
+        # MiB.
         return super().open(path, **more | {"flush_bytes": cls.soon, "plan": None})
 
 
 if __name__ == "__main__":
     SmallKv.soon, log_compaction.RETAINED_LOG_BYTES = int(sys.argv[1]), int(sys.argv[2])
-    assert open_store.RocksKv is RocksKv, "what opens stores is elsewhere now"
+    assert open_store.RocksKv is RocksKv, "open_store no longer imports the store class"
     open_store.RocksKv = SmallKv
     sys.exit(main(sys.argv[3:]))

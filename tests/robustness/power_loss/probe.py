@@ -1,7 +1,9 @@
-"""Open data directories as a node would, without serving: ``python -m tests.robustness.power_loss.probe DIRECTORY...``.
+"""A tool that opens data directories as a node would, without serving.
 
-Prints a line for each: the newest turn, or what was said against it. A power cut leaves one of very many states; this
-tries several of one moment, for the price of one start.
+Usage: ``python -m tests.robustness.power_loss.probe DIRECTORY...``.
+
+It prints one JSON line per directory, with the last batch sequence number or the error. A power cut has many possible
+outcomes, and this tool tests several of them for the cost of one process start.
 """
 
 import json
@@ -21,14 +23,14 @@ def probe(directory: Path) -> dict[str, object]:
         alone(kv, Now(0, 0))
     finally:
         kv.close()
-    return {"turn": kv.last_seq}
+    return {"last_seq": kv.last_seq}
 
 
 if __name__ == "__main__":
     logging.disable()
-    for each in sys.argv[1:]:
+    for argument in sys.argv[1:]:
         try:
-            answer = probe(Path(each))
+            result = probe(Path(argument))
         except Exception as error:
-            answer = {"refused": f"{type(error).__name__}: {error}"}
-        print(json.dumps(answer), flush=True)
+            result = {"error": f"{type(error).__name__}: {error}"}
+        print(json.dumps(result), flush=True)

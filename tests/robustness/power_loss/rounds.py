@@ -12,16 +12,16 @@ from typing import Final
 
 from tests.robustness.crash.rounds import WORKERS, Report, Rounds
 from tests.robustness.crash.wire import BrokenError
+from tests.robustness.power_loss.crash_points import choose, suspicious
 from tests.robustness.power_loss.cut import Disk, Loss, leave
 from tests.robustness.power_loss.journal import Model
-from tests.robustness.power_loss.moments import choose, suspicious
 from tests.robustness.power_loss.shim import ANY, KILL, Kind, Rule, Shim
 from tests.support.server_process import ROOT, NotReadyError, Server
 
 FLUSH_BYTES: Final = (16 << 10, 64 << 10, 256 << 10, 2 << 20, 64 << 20)
 KEPT_LOG_BYTES: Final = (64 << 10, 1 << 20, 16 << 20)
 FILES: Final = ("*/MANIFEST-*", "*.sst", "*/CURRENT", "*.dbtmp", "*/synced-batch", "*/db", "*.log")
-"""Files that the kill may wait for a call on."""
+"""Patterns of the files whose system calls can trigger the kill."""
 EVENTS: Final = (
     (Kind.CREATE, "*.log"),
     (Kind.CREATE, "*.log"),
@@ -30,18 +30,21 @@ EVENTS: Final = (
     (Kind.WRITE, "*/MANIFEST-*"),
     (Kind.CREATE, "*.sst"),
 )
-"""What the kill may follow: a new WAL, one that is given up, and what else a memtable flush does."""
+"""Events that can precede the kill: the creation or deletion of a WAL, and the other steps of a memtable flush."""
 PROBES: Final = 4
-"""Outcomes of each cut that are opened and thrown away, besides the one that the node goes on with; as many of moments
-before, and of each of three suspicious ones."""
+"""Number of extra outcomes of each power cut that are opened and discarded. The same number is tested at random
+earlier crash points, and at each of up to three suspicious points.
+"""
 
 
 class PowerServer(Server):
-    """A node whose disk is watched. Its data directory is one level below the watched folder, so that making it is
-    watched too."""
+    """A node that runs under the journaling shim.
+
+    The data directory is a subdirectory of the watched root, so that its creation is journaled too.
+    """
 
     def __init__(self, folder: Path, sources: Path = ROOT) -> None:
-        """``sources`` holds the packages to run: this repository, or a copy of it with a bug planted."""
+        """Create the server. ``sources`` holds the packages to run: this repository, or a mutated copy of it."""
         super().__init__(folder)
         self.sources = sources
         self.shim = Shim(folder / "disk", folder / "aside", journal=True)
@@ -60,7 +63,7 @@ class PowerServer(Server):
 
 
 class PowerRounds(Rounds):
-    """As with ``Rounds``, but nearly every kill is followed by a power cut."""
+    """A crash test in which nearly every kill is followed by a power cut."""
 
     def __init__(self, server: PowerServer, seed: str) -> None:
         super().__init__(server, seed)
@@ -77,11 +80,11 @@ class PowerRounds(Rounds):
         self._last = Loss()
 
     def run_all(self, rounds: int, say: Callable[[str], None] = print) -> Report:
-        """``run``; a server that fails altogether is a contradiction like others."""
+        """Call ``run``, and record a server failure during a check as a violation."""
         try:
             self.run(rounds, say)
         except BrokenError as error:
-            self.report.wrong.append(f"the server ended or fell silent while it was checked: {error}")
+            self.report.wrong.append(f"server exited or timed out during the check: {error}")
         finally:
             if self._running():
                 self.server.kill()
@@ -94,7 +97,7 @@ class PowerRounds(Rounds):
         return f"; killed {self._how}; {self._last}"
 
     def _ended(self) -> bool:
-        """Only the rule that was set may have ended it."""
+        """Return whether the armed rule killed the server."""
         assert self.server.process is not None
         return bool(self._armed) and self.server.process.wait() == -9
 
@@ -102,15 +105,15 @@ class PowerRounds(Rounds):
         self._last = Loss()
         self._arm()
         await super()._load(number)
-        # What was armed may never have happened; then it was the number of answers that ended the load.
+        # If the armed rule never fired, the driver killed the server after the target number of responses.
         hit = self._rule is not None and self._power.shim.counts(self._rule)[1] > 0
         self._power.shim.clear()
-        self._how = self._armed if hit else "at some time"
+        self._how = self._armed if hit else "at a random time"
         kind = self._how.partition(":")[0]
         self.kills[kind] = self.kills.get(kind, 0) + 1
 
     def _arm(self) -> None:
-        """Choose what kills the server, beside the time, and how slow its disk is."""
+        """Choose a shim rule that kills the server, the fsync delay, and the number of workers."""
         chance, shim = self._chance, self._power.shim
         if chance.random() < 0.4:
             shim.rule(Rule({Kind.SYNC}, "*.log", delay_ms=chance.uniform(0.5, 8.0)))
@@ -125,7 +128,7 @@ class PowerRounds(Rounds):
                 self._rule = shim.rule(Rule(ANY, "*", error=KILL, skip=skip, after=self._event()))
                 self._armed += f" + {skip} calls"
             case "sync":
-                # While it runs others write: two WALs may then hold bytes that are not synced.
+                # Other threads write during the delayed fsync, so two WALs may have unsynced data.
                 skip, slow = chance.choice([0, 0, 1, 2]), chance.choice([0.0, chance.uniform(0.0, 12.0)])
                 rule = Rule({Kind.SYNC}, "*.log", error=KILL, skip=skip, delay_ms=slow, after=self._event())
                 self._rule = shim.rule(rule)
@@ -138,7 +141,7 @@ class PowerRounds(Rounds):
                 self._armed, self._rule = "", None
 
     def _event(self) -> int:
-        """A rule that only waits for something to happen."""
+        """Add a rule that has no effect but fires on a random event, and return its index."""
         kind, pattern = self._chance.choice(EVENTS)
         number = self._chance.randint(0, 8)
         self._armed = f"after an event: {kind.name.lower()} of {pattern} number {number + 1}"
@@ -152,7 +155,7 @@ class PowerRounds(Rounds):
             self._start()
 
     def _start(self) -> None:
-        """Start; now and then the start is itself cut short, at some call or time of it."""
+        """Start the server. Each attempt has a 30% chance of being killed at a random call or time."""
         while self._chance.random() < 0.3:
             self._choose_sizes()
             if self._chance.random() < 0.7:
@@ -162,7 +165,7 @@ class PowerRounds(Rounds):
             self._power.shim.clear()
             self.report.restarts += 1
             if (code := process.wait()) != -9:
-                self._refused(f"ended with {code} while it started", process.errors)
+                self._refused(f"exited with code {code} during startup", process.errors)
                 return
             self._lose_power()
             if self.report.wrong:
@@ -172,16 +175,16 @@ class PowerRounds(Rounds):
         try:
             self.server.start()
         except NotReadyError as error:
-            self._refused("does not start", str(error))
+            self._refused("failed to start", str(error))
 
     def _refused(self, what: str, errors: str) -> None:
-        self.report.wrong.append(f"after a lawful power cut the node {what}: {errors[-3000:]}")
+        self.report.wrong.append(f"node {what} after a power cut: {errors[-3000:]}")
 
     def _choose_sizes(self) -> None:
         self._power.sizes = self._chance.choice(FLUSH_BYTES), self._chance.choice(KEPT_LOG_BYTES)
 
     def _lose_power(self) -> None:
-        """Now and then only the process is lost."""
+        """Cut the power, except in 10% of the cases, in which only the process crashes."""
         if self._chance.random() < 0.1:
             self._disk.settle()
             return
@@ -193,7 +196,7 @@ class PowerRounds(Rounds):
         self.cuts += 1
 
     def _probe(self, model: Model) -> None:
-        """Other outcomes of this moment, and moments before it: the store must open each."""
+        """Check that the store opens after other outcomes of this power cut, and after earlier crash points."""
         chance = self._chance
         tried: list[tuple[str, int | None]] = [("now", None)] * PROBES
         if model.records:
@@ -204,8 +207,8 @@ class PowerRounds(Rounds):
                 tried += [("suspicious", moment)] * PROBES
         places, names = [], []
         for number, (kind, moment) in enumerate(tried):
-            places.append(self._power.folder / f"left-{number}")
-            names.append(f"left-{number} ({kind}, {moment})")
+            places.append(self._power.folder / f"image-{number}")
+            names.append(f"image-{number} ({kind}, {moment})")
             leave(model if moment is None else model.at(moment), places[-1], chance, link=False)
         command = [
             sys.executable,
@@ -217,11 +220,11 @@ class PowerRounds(Rounds):
         done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         answers = [json.loads(line) for line in done.stdout.splitlines()]
         if len(answers) != len(places):
-            self._refused("cannot be opened", done.stderr)
+            self._refused("probe crashed", done.stderr)
         self.probes += len(answers)
         for name, answer in zip(names, answers, strict=False):
-            if "refused" in answer:
-                self._refused("does not open", f"{name}: {answer['refused']}")
+            if "error" in answer:
+                self._refused("failed to open its store", f"{name}: {answer['error']}")
         if not self.report.wrong:
             for place in places:
                 shutil.rmtree(place)

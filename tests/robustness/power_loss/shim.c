@@ -1,29 +1,27 @@
 /*
- * A shim between a process and its files (LD_PRELOAD). It does two things, each of them only when asked to, for the
- * files below one folder:
+ * An LD_PRELOAD shim that intercepts the file I/O of a process under one root directory. It has two optional functions:
  *
- *   1. It keeps a journal of everything that changes a file or a name there, and of every sync: enough to undo each
- *      change (bytes that were overwritten or cut off are kept; a file that loses its last name is linked into a
- *      graveyard first) and enough to do it again. tests/robustness/power_loss/journal.py reads it.
- *   2. It injects: an error, a delay, or SIGKILL, at chosen calls on chosen files, by rules in a small file that both
- *      sides map, so that rules can be set and read while the process runs. shim.py writes them.
+ *   1. Journaling. It records every change to a file or directory entry, and every fsync, with enough data to undo and
+ *      redo each change. Overwritten and truncated bytes are saved, and a file is hard-linked into a graveyard
+ *      directory before it is unlinked. journal.py reads the journal.
+ *   2. Fault injection. It injects an error, a delay or SIGKILL into selected calls on selected files. The rules are in
+ *      a memory-mapped file, so shim.py can change them and read their counters while the process runs.
  *
- * Environment, all paths absolute, all four on one file system:
- *   SHIM_ROOT       the folder that is watched; it must exist. What is not below it passes untouched.
- *   SHIM_JOURNAL    the journal. Without it nothing is journalled. Later processes append: a journal spans restarts.
- *   SHIM_GRAVEYARD  a folder outside of the root; needed with SHIM_JOURNAL.
- *   SHIM_CONTROL    the rules. Without it nothing is injected.
+ * Environment variables (absolute paths, all on the same file system):
+ *   SHIM_ROOT       The directory to watch. It must exist. Calls on other paths pass through unchanged.
+ *   SHIM_JOURNAL    The journal file. If unset, journaling is off. Later processes append, so it spans restarts.
+ *   SHIM_GRAVEYARD  A directory outside the root. Required with SHIM_JOURNAL.
+ *   SHIM_CONTROL    The rules file. If unset, fault injection is off.
  *
- * A change is written down before it is made, marked as done afterwards: whoever reads the journal of a killed process
- * finds at most one unfinished change, and undoing that one is right whether it happened, partly or not at all. A sync
- * is written down when it begins, which is what it covers, and counts only when it is marked as done.
+ * A change is recorded before it is made and marked as done afterwards. The journal of a killed process therefore has
+ * at most one pending change, and undoing it is correct whether it took effect fully, partly or not at all. An fsync is
+ * recorded when it starts, because it covers only earlier changes, and it counts only once it is marked as done.
  *
- * A call that changes files below the root and is not known here ends the process by abort(), after a line on standard
- * error and a record in the journal: nothing is missed silently. What goes round the C library altogether is found by
- * journal.py, which replays the journal and compares.
+ * An unsupported call that modifies files under the root is recorded, reported on stderr, and aborts the process, so
+ * that no change is missed silently. journal.py detects changes that bypass the C library by replaying the journal.
  *
- * Not followed, and refused: writing by stdio or mmap, copy_file_range and its like, symbolic links, renaming
- * directories or across them, a second process at the same time. io_uring is answered with ENOSYS.
+ * Unsupported: writing through stdio or mmap, copy_file_range and similar calls, symbolic links, renaming a directory,
+ * renaming across directories, and concurrent processes. io_uring_setup fails with ENOSYS.
  */
 
 #define _GNU_SOURCE
@@ -59,38 +57,38 @@ enum state { PENDING, DONE, FAILED };
 
 struct record {
     uint32_t magic, kind;
-    uint64_t size; /* of the record with what follows it, rounded up to 8 */
+    uint64_t size; /* Size of the record and its payload, rounded up to a multiple of 8. */
     int32_t state, error;
-    uint64_t inode;  /* of the file; CREATE and MKDIR fill it in afterwards */
-    uint64_t second; /* RENAME: the inode that lost this name, 0 for none. SYNC: 1 for a directory */
-    int64_t offset;  /* WRITE: where. TRUNCATE: the new length. SYNC: the tail when it ended. START: the process id */
-    int64_t before;  /* length of the file before */
-    int64_t result;  /* WRITE: how many bytes were taken */
-    uint32_t path_size, second_size;   /* names below the root; the root itself is "" */
-    uint64_t old_size, new_size;       /* bytes that were replaced or cut off; bytes written */
-    /* then: path, second path (RENAME, LINK: the new name), old bytes, new bytes */
+    uint64_t inode;  /* The file's inode. CREATE and MKDIR set it after the call. */
+    uint64_t aux;    /* RENAME: the replaced inode, or 0. SYNC: 1 for a directory. */
+    int64_t offset;  /* WRITE: file offset. TRUNCATE: new length. SYNC: journal tail at completion. START: PID. */
+    int64_t size_before; /* File length before the change. */
+    int64_t result;  /* WRITE: number of bytes written. */
+    uint32_t path_size, second_size;   /* Lengths of the paths, relative to the root. The root itself is "". */
+    uint64_t old_size, new_size;       /* Number of bytes overwritten or truncated, and number of bytes to write. */
+    /* Payload: path, second path (the new name for RENAME and LINK), old bytes, new bytes. */
 };
 
 struct journal {
     uint64_t magic, capacity;
-    uint64_t tail; /* where the next record goes, from the start of the file */
+    uint64_t tail; /* File offset of the next record. */
 };
 
 struct rule {
-    uint32_t active;   /* 0: free */
-    uint32_t kinds;    /* bits, 1 << kind */
-    int32_t error;     /* what the call fails with; 0: it is made; -1: SIGKILL instead of the call */
-    uint32_t after;    /* 0, or 1 + the number of a rule that must have hit first */
-    uint64_t skip;     /* how many matching calls pass first */
-    uint64_t times;    /* how many are hit then; 0: all */
-    uint64_t delay_us; /* each call that is hit waits so long first */
-    uint64_t seen, hit; /* counted here */
-    char pattern[200]; /* fnmatch(3) of the name below the root; '*' also matches '/' */
+    uint32_t active;   /* 0 if the slot is free. */
+    uint32_t kinds;    /* Bit mask of 1 << kind. */
+    int32_t error;     /* The errno to inject, 0 to make the call, or -1 for SIGKILL. */
+    uint32_t after;    /* 0, or 1 + the index of a rule that must fire first. */
+    uint64_t skip;     /* Number of matching calls to let pass first. */
+    uint64_t times;    /* Number of calls to fire for after that; 0 means all. */
+    uint64_t delay_us; /* Delay before each call for which the rule fires. */
+    uint64_t seen, hit; /* Numbers of matched calls and of firings, updated by the shim. */
+    char pattern[200]; /* fnmatch(3) pattern for the path relative to the root; '*' also matches '/'. */
 };
 
 #define RECORD_MAGIC 0x4452u
 #define JOURNAL_MAGIC 0x4c4e524a4d494853ull
-#define CAPACITY (8ull << 30) /* sparse */
+#define CAPACITY (8ull << 30) /* The file is sparse. */
 #define RULES 32
 
 /* ---------------------------------------------------------------------------------------------------- set-up --- */
@@ -101,20 +99,20 @@ static size_t root_size;
 static dev_t root_device;
 static struct journal *journal;
 static struct rule *rules;
-static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER; /* held while a change is made and written down */
+static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER; /* Held while a change is recorded and made. */
 static pthread_once_t once = PTHREAD_ONCE_INIT;
-static pid_t owner;
+static pid_t owner_pid;
 
-static void say(const char *what, const char *detail)
+static void log_error(const char *message, const char *detail)
 {
     char text[PATH_MAX + 200];
-    int size = snprintf(text, sizeof text, "shim: %s: %s\n", what, detail);
+    int size = snprintf(text, sizeof text, "shim: %s: %s\n", message, detail);
     system_call(SYS_write, 2, text, (size_t)size);
 }
 
-static void die(const char *what, const char *detail)
+static void die(const char *message, const char *detail)
 {
-    say(what, detail);
+    log_error(message, detail);
     abort();
 }
 
@@ -124,7 +122,7 @@ static void *map_file(const char *path, size_t size, int create)
     if (fd < 0 || (create && system_call(SYS_ftruncate, fd, size) != 0))
         die("cannot open", path);
     if (create && system_call(SYS_flock, fd, LOCK_EX | LOCK_NB) != 0)
-        die("another process has the journal", path); /* the descriptor stays open, and with it the lock */
+        die("journal is locked by another process", path); /* The descriptor stays open to hold the lock. */
     void *at = (void *)system_call(SYS_mmap, NULL, size, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_NORESERVE, fd, 0L);
     if (at == MAP_FAILED)
         die("cannot map", path);
@@ -133,104 +131,105 @@ static void *map_file(const char *path, size_t size, int create)
     return at;
 }
 
-static struct record *note(enum kind kind, const char *path, const char *second, size_t old_size, size_t new_size);
+static struct record *new_record(enum kind kind, const char *path, const char *second, size_t old_size,
+                                 size_t new_size);
 
 static void set_up(void)
 {
     system_call = (long (*)(long, ...))dlsym(RTLD_NEXT, "syscall");
-    const char *given = getenv("SHIM_ROOT"), *path;
+    const char *root_env = getenv("SHIM_ROOT"), *path;
     struct stat info;
-    if (given == NULL)
+    if (root_env == NULL)
         return;
-    if (realpath(given, root) == NULL || stat(root, &info) != 0)
-        die("SHIM_ROOT is not there", given);
+    if (realpath(root_env, root) == NULL || stat(root, &info) != 0)
+        die("SHIM_ROOT does not exist", root_env);
     root_size = strlen(root);
     root_device = info.st_dev;
-    owner = getpid();
+    owner_pid = getpid();
     if ((path = getenv("SHIM_CONTROL")) != NULL)
         rules = map_file(path, RULES * sizeof(struct rule), 0);
     if ((path = getenv("SHIM_JOURNAL")) != NULL) {
-        const char *place = getenv("SHIM_GRAVEYARD");
-        if (place == NULL || realpath(place, graveyard) == NULL)
-            die("SHIM_GRAVEYARD is not there", place ? place : "");
+        const char *graveyard_env = getenv("SHIM_GRAVEYARD");
+        if (graveyard_env == NULL || realpath(graveyard_env, graveyard) == NULL)
+            die("SHIM_GRAVEYARD does not exist", graveyard_env ? graveyard_env : "");
         journal = map_file(path, CAPACITY, O_CREAT);
         if (journal->magic == 0)
             *journal = (struct journal){JOURNAL_MAGIC, CAPACITY, sizeof(struct journal)};
-        struct record *start = note(START, "", NULL, 0, 0);
-        start->offset = owner;
+        struct record *start = new_record(START, "", NULL, 0, 0);
+        start->offset = owner_pid;
         start->state = DONE;
     }
 }
 
-__attribute__((constructor)) static void begin(void) { pthread_once(&once, set_up); }
+__attribute__((constructor)) static void ensure_init(void) { pthread_once(&once, set_up); }
 
 /* --------------------------------------------------------------------------------------------------- journal --- */
 
-/* A new record with room for its bytes; the caller holds the lock, fills it and then calls `publish`. */
-static struct record *note(enum kind kind, const char *path, const char *second, size_t old_size, size_t new_size)
+/* Allocate a record and its payload. The caller holds the lock, fills in the record, and then calls `publish`. */
+static struct record *new_record(enum kind kind, const char *path, const char *second, size_t old_size, size_t new_size)
 {
     size_t path_size = strlen(path), second_size = second ? strlen(second) : 0;
     size_t size = (sizeof(struct record) + path_size + second_size + old_size + new_size + 7) & ~7ull;
     if (journal->tail + size > journal->capacity)
         die("the journal is full", path);
-    struct record *made = (struct record *)((char *)journal + journal->tail);
-    *made = (struct record){.magic = RECORD_MAGIC, .kind = kind, .size = size, .path_size = (uint32_t)path_size,
+    struct record *rec = (struct record *)((char *)journal + journal->tail);
+    *rec = (struct record){.magic = RECORD_MAGIC, .kind = kind, .size = size, .path_size = (uint32_t)path_size,
                             .second_size = (uint32_t)second_size, .old_size = old_size, .new_size = new_size};
-    char *names = (char *)(made + 1);
+    char *names = (char *)(rec + 1);
     memcpy(names, path, path_size);
     memcpy(names + path_size, second ? second : "", second_size);
-    if (kind == START) /* nothing else is to be filled in */
+    if (kind == START) /* A START record is published immediately. */
         __atomic_store_n(&journal->tail, journal->tail + size, __ATOMIC_RELEASE);
-    return made;
+    return rec;
 }
 
-static char *old_bytes(struct record *of) { return (char *)(of + 1) + of->path_size + of->second_size; }
+static char *old_bytes(struct record *rec) { return (char *)(rec + 1) + rec->path_size + rec->second_size; }
 
-static void publish(struct record *made)
+static void publish(struct record *rec)
 {
-    __atomic_store_n(&journal->tail, journal->tail + made->size, __ATOMIC_RELEASE);
+    __atomic_store_n(&journal->tail, journal->tail + rec->size, __ATOMIC_RELEASE);
 }
 
-static void finish(struct record *made, long result)
+static void finish(struct record *rec, long result)
 {
-    made->error = result < 0 ? errno : 0;
-    made->result = result;
-    __atomic_store_n(&made->state, result < 0 ? FAILED : DONE, __ATOMIC_RELEASE);
+    rec->error = result < 0 ? errno : 0;
+    rec->result = result;
+    __atomic_store_n(&rec->state, result < 0 ? FAILED : DONE, __ATOMIC_RELEASE);
 }
 
-static void unknown(const char *call, const char *path)
+static void abort_unsupported(const char *call, const char *path)
 {
     if (journal != NULL) {
         pthread_mutex_lock(&lock);
-        struct record *made = note(UNKNOWN, call, path, 0, 0);
-        publish(made);
-        finish(made, 0);
+        struct record *rec = new_record(UNKNOWN, call, path, 0, 0);
+        publish(rec);
+        finish(rec, 0);
     }
     die(call, path);
 }
 
-/* Whether a change is to be journalled; a process that was forked off may not make any. */
-static int journalled(const char *path)
+/* Return whether journaling is on. Abort if the caller is a forked child, which must not modify files. */
+static int should_journal(const char *path)
 {
     if (journal == NULL)
         return 0;
-    if (getpid() != owner)
-        unknown("a child process changes files", path);
+    if (getpid() != owner_pid)
+        abort_unsupported("a child process changes files", path);
     return 1;
 }
 
-/* ----------------------------------------------------------------------------------------- what is below root --- */
+/* --------------------------------------------------------------------------------------------- path resolution --- */
 
-/* The name below the root, or NULL. */
-static const char *below(const char *full)
+/* Return the path relative to the root, or NULL if it is outside the root. */
+static const char *strip_root(const char *full)
 {
     if (strncmp(full, root, root_size) != 0 || (full[root_size] != '/' && full[root_size] != 0))
         return NULL;
     return full[root_size] == 0 ? full + root_size : full + root_size + 1;
 }
 
-/* The name below the root of what a descriptor is open on, or NULL; sockets and pipes cost one fstat. */
-static const char *name_of(int fd, struct stat *info, char full[PATH_MAX])
+/* Return a descriptor's path relative to the root, or NULL. Sockets and pipes cost only one fstat. */
+static const char *fd_to_relative(int fd, struct stat *info, char full[PATH_MAX])
 {
     char link[40];
     if (!root_size || fstat(fd, info) != 0 || info->st_dev != root_device ||
@@ -241,50 +240,50 @@ static const char *name_of(int fd, struct stat *info, char full[PATH_MAX])
     if (size <= 0)
         return NULL;
     full[size] = 0;
-    return below(full);
+    return strip_root(full);
 }
 
-/* The same for a path that may not exist, relative to a directory; `full` gets the whole of it. */
-static const char *name_at(int directory, const char *path, char full[PATH_MAX])
+/* Like fd_to_relative, for a path that may not exist, resolved against `directory`. `full` gets the absolute path. */
+static const char *path_to_relative(int directory, const char *path, char full[PATH_MAX])
 {
-    char whole[PATH_MAX], parent[PATH_MAX], link[40];
+    char joined[PATH_MAX], parent[PATH_MAX], link[40];
     if (!root_size || path == NULL)
         return NULL;
     if (path[0] == '/' || directory == AT_FDCWD) {
-        snprintf(whole, sizeof whole, "%s", path);
+        snprintf(joined, sizeof joined, "%s", path);
     } else {
         snprintf(link, sizeof link, "/proc/self/fd/%d", directory);
-        long size = system_call(SYS_readlinkat, AT_FDCWD, link, whole, PATH_MAX - 1);
+        long size = system_call(SYS_readlinkat, AT_FDCWD, link, joined, PATH_MAX - 1);
         if (size <= 0)
             return NULL;
-        snprintf(whole + size, sizeof whole - (size_t)size, "/%s", path);
+        snprintf(joined + size, sizeof joined - (size_t)size, "/%s", path);
     }
-    size_t size = strlen(whole);
-    while (size > 1 && whole[size - 1] == '/')
-        whole[--size] = 0;
-    char *slash = strrchr(whole, '/');
-    const char *last = slash ? slash + 1 : whole;
+    size_t size = strlen(joined);
+    while (size > 1 && joined[size - 1] == '/')
+        joined[--size] = 0;
+    char *slash = strrchr(joined, '/');
+    const char *last = slash ? slash + 1 : joined;
     if (strcmp(last, ".") == 0 || strcmp(last, "..") == 0 || *last == 0)
-        return realpath(whole, full) ? below(full) : NULL;
-    if (slash == whole)
-        return NULL; /* directly in "/" */
+        return realpath(joined, full) ? strip_root(full) : NULL;
+    if (slash == joined)
+        return NULL; /* The parent is "/". */
     if (slash != NULL)
         *slash = 0;
-    if (realpath(slash ? whole : ".", parent) == NULL)
+    if (realpath(slash ? joined : ".", parent) == NULL)
         return NULL;
     if ((size_t)snprintf(full, PATH_MAX, "%s/%s", parent, last) >= PATH_MAX)
         return NULL;
-    return below(full);
+    return strip_root(full);
 }
 
 /* ---------------------------------------------------------------------------------------------------- inject --- */
 
-/* Obey the rules for one call: wait, die, or give back -1 with errno set. 0: make the call. */
-static int obey(enum kind kind, const char *name)
+/* Apply the rules to one call, which may sleep or kill the process. Return 0 to proceed, or -1 with errno set. */
+static int apply_rules(enum kind kind, const char *name)
 {
     int error = 0;
-    for (int each = 0; rules != NULL && each < RULES; each++) {
-        struct rule *rule = &rules[each];
+    for (int i = 0; rules != NULL && i < RULES; i++) {
+        struct rule *rule = &rules[i];
         if (!__atomic_load_n(&rule->active, __ATOMIC_ACQUIRE) || !(rule->kinds & 1u << kind) ||
             fnmatch(rule->pattern, name, 0) != 0)
             continue;
@@ -315,13 +314,13 @@ static void read_fully(int fd, char *into, size_t size, int64_t from, const char
     while (size > 0) {
         long got = system_call(SYS_pread64, fd, into, size, from);
         if (got <= 0)
-            die("cannot read what is overwritten", name);
+            die("cannot read the data to be overwritten", name);
         into += got, from += got, size -= (size_t)got;
     }
 }
 
-/* Bytes about to be replaced in [from, to). The descriptor may be write-only: read through another. */
-static void keep_old(struct record *made, int fd, int64_t from, size_t size, const char *name)
+/* Save the bytes that are about to be replaced. The descriptor may be write-only, so read through a new one. */
+static void save_old_bytes(struct record *rec, int fd, int64_t from, size_t size, const char *name)
 {
     char link[40];
     if (size == 0)
@@ -329,28 +328,28 @@ static void keep_old(struct record *made, int fd, int64_t from, size_t size, con
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
     int reader = (int)system_call(SYS_openat, AT_FDCWD, link, O_RDONLY | O_CLOEXEC, 0);
     if (reader < 0)
-        die("cannot open what is overwritten", name);
-    read_fully(reader, old_bytes(made), size, from, name);
+        die("cannot open the data to be overwritten", name);
+    read_fully(reader, old_bytes(rec), size, from, name);
     system_call(SYS_close, reader);
 }
 
 enum { AT_POSITION = -1 };
 
-/* Every kind of write ends here: `number` and its arguments are the real call. */
+/* Handle all variants of write. `number` selects the real system call. */
 static ssize_t write_call(long number, int fd, const struct iovec *parts, int count, int64_t offset, int flags)
 {
     struct stat info;
     char full[PATH_MAX];
-    const char *name = name_of(fd, &info, full);
-    if (name != NULL && obey(WRITE, name) != 0)
+    const char *name = fd_to_relative(fd, &info, full);
+    if (name != NULL && apply_rules(WRITE, name) != 0)
         return -1;
-    struct record *made = NULL;
-    if (name != NULL && journalled(name)) {
+    struct record *rec = NULL;
+    if (name != NULL && should_journal(name)) {
         size_t size = 0;
-        for (int each = 0; each < count; each++)
-            size += parts[each].iov_len;
+        for (int i = 0; i < count; i++)
+            size += parts[i].iov_len;
         if (flags)
-            unknown("write with flags", name);
+            abort_unsupported("write with flags", name);
         pthread_mutex_lock(&lock);
         if (fstat(fd, &info) != 0)
             die("fstat failed", name);
@@ -359,13 +358,13 @@ static ssize_t write_call(long number, int fd, const struct iovec *parts, int co
             at = info.st_size;
         size_t old = at < info.st_size ? (size_t)(info.st_size - at) : 0;
         old = old < size ? old : size;
-        made = note(WRITE, name, NULL, old, size);
-        made->inode = info.st_ino, made->offset = at, made->before = info.st_size;
-        keep_old(made, fd, at, old, name);
-        char *into = old_bytes(made) + old;
-        for (int each = 0; each < count; into += parts[each].iov_len, each++)
-            memcpy(into, parts[each].iov_base, parts[each].iov_len);
-        publish(made);
+        rec = new_record(WRITE, name, NULL, old, size);
+        rec->inode = info.st_ino, rec->offset = at, rec->size_before = info.st_size;
+        save_old_bytes(rec, fd, at, old, name);
+        char *into = old_bytes(rec) + old;
+        for (int i = 0; i < count; into += parts[i].iov_len, i++)
+            memcpy(into, parts[i].iov_base, parts[i].iov_len);
+        publish(rec);
     }
     long result;
     switch (number) {
@@ -374,56 +373,56 @@ static ssize_t write_call(long number, int fd, const struct iovec *parts, int co
     case SYS_writev: result = system_call(number, fd, parts, count); break;
     default: result = system_call(number, fd, parts, count, offset, 0L, flags); break; /* pwritev, pwritev2 */
     }
-    if (made != NULL) {
-        finish(made, result);
+    if (rec != NULL) {
+        finish(rec, result);
         pthread_mutex_unlock(&lock);
     }
     return result;
 }
 
-/* Every change of a length that is no write; `mode` is that of fallocate, or -1 for ftruncate. */
+/* Handle ftruncate (`mode` is -1) and fallocate (`mode` is its mode argument). */
 static int length_call(int fd, int64_t offset, int64_t length, int mode)
 {
     struct stat info;
     char full[PATH_MAX];
-    const char *name = name_of(fd, &info, full);
-    if (name != NULL && obey(TRUNCATE, name) != 0)
+    const char *name = fd_to_relative(fd, &info, full);
+    if (name != NULL && apply_rules(TRUNCATE, name) != 0)
         return -1;
-    struct record *made = NULL;
+    struct record *rec = NULL;
     if (name != NULL && mode > 0 && mode != FALLOC_FL_KEEP_SIZE)
-        unknown("fallocate that changes bytes", name);
-    if (name != NULL && mode != FALLOC_FL_KEEP_SIZE && journalled(name)) {
+        abort_unsupported("fallocate that changes bytes", name);
+    if (name != NULL && mode != FALLOC_FL_KEEP_SIZE && should_journal(name)) {
         pthread_mutex_lock(&lock);
         if (fstat(fd, &info) != 0)
             die("fstat failed", name);
-        int64_t now = mode < 0 ? length : offset + length > info.st_size ? offset + length : info.st_size;
-        size_t old = now < info.st_size ? (size_t)(info.st_size - now) : 0;
-        made = note(TRUNCATE, name, NULL, old, 0);
-        made->inode = info.st_ino, made->offset = now, made->before = info.st_size;
-        keep_old(made, fd, now, old, name);
-        publish(made);
+        int64_t new_length = mode < 0 ? length : offset + length > info.st_size ? offset + length : info.st_size;
+        size_t old = new_length < info.st_size ? (size_t)(info.st_size - new_length) : 0;
+        rec = new_record(TRUNCATE, name, NULL, old, 0);
+        rec->inode = info.st_ino, rec->offset = new_length, rec->size_before = info.st_size;
+        save_old_bytes(rec, fd, new_length, old, name);
+        publish(rec);
     }
     long result = mode < 0 ? system_call(SYS_ftruncate, fd, length)
                            : system_call(SYS_fallocate, fd, (long)mode, offset, length);
-    if (made != NULL) {
-        finish(made, result);
+    if (rec != NULL) {
+        finish(rec, result);
         pthread_mutex_unlock(&lock);
     }
     return (int)result;
 }
 
-/* fsync, fdatasync and syncfs. Not under the lock: others write meanwhile, and are not covered. */
+/* Handle fsync, fdatasync and syncfs. The call runs without the lock, and does not cover concurrent writes. */
 static int sync_call(long number, int fd)
 {
     struct stat info;
     char full[PATH_MAX];
-    const char *name = name_of(fd, &info, full);
-    if (name != NULL && obey(SYNC, name) != 0) {
+    const char *name = fd_to_relative(fd, &info, full);
+    if (name != NULL && apply_rules(SYNC, name) != 0) {
         int error = errno;
-        if (journalled(name)) {
+        if (should_journal(name)) {
             pthread_mutex_lock(&lock);
-            struct record *failed = note(SYNC, name, NULL, 0, 0);
-            failed->inode = info.st_ino, failed->second = S_ISDIR(info.st_mode);
+            struct record *failed = new_record(SYNC, name, NULL, 0, 0);
+            failed->inode = info.st_ino, failed->aux = S_ISDIR(info.st_mode);
             publish(failed);
             errno = error;
             finish(failed, -1);
@@ -432,26 +431,26 @@ static int sync_call(long number, int fd)
         errno = error;
         return -1;
     }
-    struct record *made = NULL;
-    if (name != NULL && journalled(name)) {
+    struct record *rec = NULL;
+    if (name != NULL && should_journal(name)) {
         pthread_mutex_lock(&lock);
-        made = note(number == SYS_syncfs ? SYNC_ALL : SYNC, name, NULL, 0, 0);
-        made->inode = info.st_ino, made->second = S_ISDIR(info.st_mode);
-        publish(made);
+        rec = new_record(number == SYS_syncfs ? SYNC_ALL : SYNC, name, NULL, 0, 0);
+        rec->inode = info.st_ino, rec->aux = S_ISDIR(info.st_mode);
+        publish(rec);
         pthread_mutex_unlock(&lock);
     }
     long result = system_call(number, fd);
-    if (made != NULL) {
-        made->offset = (int64_t)__atomic_load_n(&journal->tail, __ATOMIC_ACQUIRE);
-        finish(made, result);
+    if (rec != NULL) {
+        rec->offset = (int64_t)__atomic_load_n(&journal->tail, __ATOMIC_ACQUIRE);
+        finish(rec, result);
     }
     return (int)result;
 }
 
-/* ------------------------------------------------------------------------------------------------------- names --- */
+/* ------------------------------------------------------------------------------------------- directory entries --- */
 
-/* Keep a file that is about to lose a name. */
-static void bury(const char *full, uint64_t inode)
+/* Hard-link a file into the graveyard before it is unlinked or replaced. */
+static void link_to_graveyard(const char *full, uint64_t inode)
 {
     char grave[PATH_MAX + 32];
     snprintf(grave, sizeof grave, "%s/%llu", graveyard, (unsigned long long)inode);
@@ -465,43 +464,43 @@ static int open_call(int directory, const char *path, int flags, mode_t mode)
     struct stat info;
     int changes = (flags & (O_CREAT | O_TRUNC)) != 0;
     int writes = (flags & O_ACCMODE) != O_RDONLY || changes;
-    const char *name = writes ? name_at(directory, path, full) : NULL;
-    struct record *made = NULL;
+    const char *name = writes ? path_to_relative(directory, path, full) : NULL;
+    struct record *rec = NULL;
     if (name != NULL && ((flags & O_TMPFILE) == O_TMPFILE || flags & O_DSYNC))
-        unknown("open with O_TMPFILE, O_SYNC or O_DSYNC", name);
+        abort_unsupported("open with O_TMPFILE, O_SYNC or O_DSYNC", name);
     if (name != NULL && changes) {
-        int there = lstat(full, &info) == 0;
-        if (!there && (flags & O_CREAT) && obey(CREATE, name) != 0)
+        int exists = lstat(full, &info) == 0;
+        if (!exists && (flags & O_CREAT) && apply_rules(CREATE, name) != 0)
             return -1;
-        if (there && flags & O_TRUNC && obey(TRUNCATE, name) != 0)
+        if (exists && flags & O_TRUNC && apply_rules(TRUNCATE, name) != 0)
             return -1;
-        if (there && S_ISLNK(info.st_mode))
-            unknown("open through a symbolic link", name);
-        if (journalled(name)) {
+        if (exists && S_ISLNK(info.st_mode))
+            abort_unsupported("open through a symbolic link", name);
+        if (should_journal(name)) {
             pthread_mutex_lock(&lock);
-            there = lstat(full, &info) == 0;
-            if (!there && flags & O_CREAT) {
-                made = note(CREATE, name, NULL, 0, 0);
-                publish(made);
-            } else if (there && flags & O_TRUNC && S_ISREG(info.st_mode)) {
+            exists = lstat(full, &info) == 0;
+            if (!exists && flags & O_CREAT) {
+                rec = new_record(CREATE, name, NULL, 0, 0);
+                publish(rec);
+            } else if (exists && flags & O_TRUNC && S_ISREG(info.st_mode)) {
                 int reader = (int)system_call(SYS_openat, AT_FDCWD, full, O_RDONLY | O_CLOEXEC, 0);
                 if (reader < 0)
-                    die("cannot open what is truncated", name);
-                made = note(TRUNCATE, name, NULL, (size_t)info.st_size, 0);
-                made->inode = info.st_ino, made->before = info.st_size;
-                read_fully(reader, old_bytes(made), (size_t)info.st_size, 0, name);
+                    die("cannot open the file to be truncated", name);
+                rec = new_record(TRUNCATE, name, NULL, (size_t)info.st_size, 0);
+                rec->inode = info.st_ino, rec->size_before = info.st_size;
+                read_fully(reader, old_bytes(rec), (size_t)info.st_size, 0, name);
                 system_call(SYS_close, reader);
-                publish(made);
+                publish(rec);
             }
-            if (made == NULL)
+            if (rec == NULL)
                 pthread_mutex_unlock(&lock);
         }
     }
     int fd = (int)system_call(SYS_openat, directory, path, flags, mode);
-    if (made != NULL) {
+    if (rec != NULL) {
         if (fd >= 0 && fstat(fd, &info) == 0)
-            made->inode = info.st_ino;
-        finish(made, fd);
+            rec->inode = info.st_ino;
+        finish(rec, fd);
         pthread_mutex_unlock(&lock);
     }
     return fd;
@@ -511,22 +510,22 @@ static int unlink_call(int directory, const char *path, int flags)
 {
     char full[PATH_MAX];
     struct stat info;
-    const char *name = name_at(directory, path, full);
+    const char *name = path_to_relative(directory, path, full);
     enum kind kind = flags & AT_REMOVEDIR ? RMDIR : UNLINK;
     if (name == NULL)
         return (int)system_call(SYS_unlinkat, directory, path, flags);
-    if (obey(kind, name) != 0)
+    if (apply_rules(kind, name) != 0)
         return -1;
-    if (!journalled(name) || lstat(full, &info) != 0)
+    if (!should_journal(name) || lstat(full, &info) != 0)
         return (int)system_call(SYS_unlinkat, directory, path, flags);
     pthread_mutex_lock(&lock);
-    struct record *made = note(kind, name, NULL, 0, 0);
-    made->inode = info.st_ino;
+    struct record *rec = new_record(kind, name, NULL, 0, 0);
+    rec->inode = info.st_ino;
     if (kind == UNLINK && S_ISREG(info.st_mode))
-        bury(full, info.st_ino);
-    publish(made);
+        link_to_graveyard(full, info.st_ino);
+    publish(rec);
     int result = (int)system_call(SYS_unlinkat, directory, path, flags);
-    finish(made, result);
+    finish(rec, result);
     pthread_mutex_unlock(&lock);
     return result;
 }
@@ -541,37 +540,38 @@ static int rename_call(int from_directory, const char *from, int to_directory, c
 {
     char from_full[PATH_MAX], to_full[PATH_MAX];
     struct stat info, target;
-    const char *name = name_at(from_directory, from, from_full), *second = name_at(to_directory, to, to_full);
+    const char *name = path_to_relative(from_directory, from, from_full);
+    const char *second = path_to_relative(to_directory, to, to_full);
     if (name == NULL && second == NULL)
         return (int)system_call(SYS_renameat2, from_directory, from, to_directory, to, flags);
-    if (obey(RENAME, second ? second : name) != 0)
+    if (apply_rules(RENAME, second ? second : name) != 0)
         return -1;
-    struct record *made = NULL;
-    if (journalled(second ? second : name)) {
+    struct record *rec = NULL;
+    if (should_journal(second ? second : name)) {
         if (name == NULL || second == NULL || flags || parent_size(name) != parent_size(second) ||
             strncmp(name, second, parent_size(name)) != 0)
-            unknown("rename across directories, or with flags", from);
+            abort_unsupported("rename across directories, or with flags", from);
         pthread_mutex_lock(&lock);
         if (lstat(from_full, &info) == 0) {
             int replaces = lstat(to_full, &target) == 0;
             if (S_ISDIR(info.st_mode)) {
                 pthread_mutex_unlock(&lock);
-                unknown("rename of a directory", name);
+                abort_unsupported("rename of a directory", name);
             }
-            made = note(RENAME, name, second, 0, 0);
-            made->inode = info.st_ino;
+            rec = new_record(RENAME, name, second, 0, 0);
+            rec->inode = info.st_ino;
             if (replaces) {
-                made->second = target.st_ino;
-                bury(to_full, target.st_ino);
+                rec->aux = target.st_ino;
+                link_to_graveyard(to_full, target.st_ino);
             }
-            publish(made);
+            publish(rec);
         } else {
             pthread_mutex_unlock(&lock);
         }
     }
     int result = (int)system_call(SYS_renameat2, from_directory, from, to_directory, to, flags);
-    if (made != NULL) {
-        finish(made, result);
+    if (rec != NULL) {
+        finish(rec, result);
         pthread_mutex_unlock(&lock);
     }
     return result;
@@ -581,25 +581,26 @@ static int link_call(int from_directory, const char *from, int to_directory, con
 {
     char from_full[PATH_MAX], to_full[PATH_MAX];
     struct stat info;
-    const char *name = name_at(from_directory, from, from_full), *second = name_at(to_directory, to, to_full);
-    if (second != NULL && obey(LINK, second) != 0)
+    const char *name = path_to_relative(from_directory, from, from_full);
+    const char *second = path_to_relative(to_directory, to, to_full);
+    if (second != NULL && apply_rules(LINK, second) != 0)
         return -1;
-    struct record *made = NULL;
-    if (second != NULL && journalled(second)) {
+    struct record *rec = NULL;
+    if (second != NULL && should_journal(second)) {
         if (name == NULL)
-            unknown("link from outside", second);
+            abort_unsupported("link from outside", second);
         pthread_mutex_lock(&lock);
         if (lstat(from_full, &info) == 0 && S_ISREG(info.st_mode)) {
-            made = note(LINK, name, second, 0, 0);
-            made->inode = info.st_ino;
-            publish(made);
+            rec = new_record(LINK, name, second, 0, 0);
+            rec->inode = info.st_ino;
+            publish(rec);
         } else {
             pthread_mutex_unlock(&lock);
         }
     }
     int result = (int)system_call(SYS_linkat, from_directory, from, to_directory, to, flags);
-    if (made != NULL) {
-        finish(made, result);
+    if (rec != NULL) {
+        finish(rec, result);
         pthread_mutex_unlock(&lock);
     }
     return result;
@@ -609,80 +610,80 @@ static int mkdir_call(int directory, const char *path, mode_t mode)
 {
     char full[PATH_MAX];
     struct stat info;
-    const char *name = name_at(directory, path, full);
+    const char *name = path_to_relative(directory, path, full);
     if (name == NULL)
         return (int)system_call(SYS_mkdirat, directory, path, mode);
-    if (obey(MKDIR, name) != 0)
+    if (apply_rules(MKDIR, name) != 0)
         return -1;
-    if (!journalled(name))
+    if (!should_journal(name))
         return (int)system_call(SYS_mkdirat, directory, path, mode);
     pthread_mutex_lock(&lock);
-    struct record *made = note(MKDIR, name, NULL, 0, 0);
-    publish(made);
+    struct record *rec = new_record(MKDIR, name, NULL, 0, 0);
+    publish(rec);
     int result = (int)system_call(SYS_mkdirat, directory, path, mode);
     if (result == 0 && lstat(full, &info) == 0)
-        made->inode = info.st_ino;
-    finish(made, result);
+        rec->inode = info.st_ino;
+    finish(rec, result);
     pthread_mutex_unlock(&lock);
     return result;
 }
 
-/* Give up when the descriptor is open on something below the root. */
-static void refuse_descriptor(const char *call, int fd)
+/* Abort if journaling is on and the descriptor refers to a file under the root. */
+static void reject_descriptor(const char *call, int fd)
 {
     struct stat info;
     char full[PATH_MAX];
-    const char *name = name_of(fd, &info, full);
+    const char *name = fd_to_relative(fd, &info, full);
     if (name != NULL && journal != NULL)
-        unknown(call, name);
+        abort_unsupported(call, name);
 }
 
-static void refuse_path(const char *call, int directory, const char *path)
+static void reject_path(const char *call, int directory, const char *path)
 {
     char full[PATH_MAX];
-    const char *name = name_at(directory, path, full);
+    const char *name = path_to_relative(directory, path, full);
     if (name != NULL && journal != NULL)
-        unknown(call, name);
+        abort_unsupported(call, name);
 }
 
-/* ------------------------------------------------------------------------------------ what the process calls --- */
+/* --------------------------------------------------------------------------------------- intercepted functions --- */
 
-#define ONE(data, size) (&(struct iovec){(void *)(data), (size)})
-#define MODE(last) ({ mode_t m = 0; if (flags & (O_CREAT | __O_TMPFILE)) { va_list more; va_start(more, last); \
-                      m = va_arg(more, mode_t); va_end(more); } m; })
-#define READY begin()
+#define ONE_IOVEC(data, size) (&(struct iovec){(void *)(data), (size)})
+#define MODE(last) ({ mode_t m = 0; if (flags & (O_CREAT | __O_TMPFILE)) { va_list ap; va_start(ap, last); \
+                      m = va_arg(ap, mode_t); va_end(ap); } m; })
+#define INIT ensure_init()
 
-EXPORT int open(const char *path, int flags, ...) { READY; return open_call(AT_FDCWD, path, flags, MODE(flags)); }
-EXPORT int open64(const char *path, int flags, ...) { READY; return open_call(AT_FDCWD, path, flags, MODE(flags)); }
-EXPORT int openat(int at, const char *path, int flags, ...) { READY; return open_call(at, path, flags, MODE(flags)); }
-EXPORT int openat64(int at, const char *path, int flags, ...) { READY; return open_call(at, path, flags, MODE(flags)); }
-EXPORT int __open_2(const char *path, int flags) { READY; return open_call(AT_FDCWD, path, flags, 0); }
-EXPORT int __open64_2(const char *path, int flags) { READY; return open_call(AT_FDCWD, path, flags, 0); }
-EXPORT int __openat_2(int at, const char *path, int flags) { READY; return open_call(at, path, flags, 0); }
-EXPORT int __openat64_2(int at, const char *path, int flags) { READY; return open_call(at, path, flags, 0); }
-#define NEW (O_CREAT | O_WRONLY | O_TRUNC)
-EXPORT int creat(const char *path, mode_t mode) { READY; return open_call(AT_FDCWD, path, NEW, mode); }
-EXPORT int creat64(const char *path, mode_t mode) { READY; return open_call(AT_FDCWD, path, NEW, mode); }
+EXPORT int open(const char *path, int flags, ...) { INIT; return open_call(AT_FDCWD, path, flags, MODE(flags)); }
+EXPORT int open64(const char *path, int flags, ...) { INIT; return open_call(AT_FDCWD, path, flags, MODE(flags)); }
+EXPORT int openat(int at, const char *path, int flags, ...) { INIT; return open_call(at, path, flags, MODE(flags)); }
+EXPORT int openat64(int at, const char *path, int flags, ...) { INIT; return open_call(at, path, flags, MODE(flags)); }
+EXPORT int __open_2(const char *path, int flags) { INIT; return open_call(AT_FDCWD, path, flags, 0); }
+EXPORT int __open64_2(const char *path, int flags) { INIT; return open_call(AT_FDCWD, path, flags, 0); }
+EXPORT int __openat_2(int at, const char *path, int flags) { INIT; return open_call(at, path, flags, 0); }
+EXPORT int __openat64_2(int at, const char *path, int flags) { INIT; return open_call(at, path, flags, 0); }
+#define CREAT_FLAGS (O_CREAT | O_WRONLY | O_TRUNC)
+EXPORT int creat(const char *path, mode_t mode) { INIT; return open_call(AT_FDCWD, path, CREAT_FLAGS, mode); }
+EXPORT int creat64(const char *path, mode_t mode) { INIT; return open_call(AT_FDCWD, path, CREAT_FLAGS, mode); }
 
 EXPORT ssize_t write(int fd, const void *data, size_t size)
 {
-    READY;
-    return write_call(SYS_write, fd, ONE(data, size), 1, AT_POSITION, 0);
+    INIT;
+    return write_call(SYS_write, fd, ONE_IOVEC(data, size), 1, AT_POSITION, 0);
 }
 EXPORT ssize_t pwrite64(int fd, const void *data, size_t size, off64_t at)
 {
-    READY;
-    return write_call(SYS_pwrite64, fd, ONE(data, size), 1, at, 0);
+    INIT;
+    return write_call(SYS_pwrite64, fd, ONE_IOVEC(data, size), 1, at, 0);
 }
 EXPORT ssize_t pwrite(int fd, const void *data, size_t size, off_t at) { return pwrite64(fd, data, size, at); }
 EXPORT ssize_t writev(int fd, const struct iovec *parts, int count)
 {
-    READY;
+    INIT;
     return write_call(SYS_writev, fd, parts, count, AT_POSITION, 0);
 }
 EXPORT ssize_t pwritev64(int fd, const struct iovec *parts, int count, off64_t at)
 {
-    READY;
+    INIT;
     return write_call(SYS_pwritev, fd, parts, count, at, 0);
 }
 EXPORT ssize_t pwritev(int fd, const struct iovec *parts, int count, off_t at)
@@ -691,7 +692,7 @@ EXPORT ssize_t pwritev(int fd, const struct iovec *parts, int count, off_t at)
 }
 EXPORT ssize_t pwritev64v2(int fd, const struct iovec *parts, int count, off64_t at, int flags)
 {
-    READY;
+    INIT;
     return write_call(SYS_pwritev2, fd, parts, count, at, flags);
 }
 EXPORT ssize_t pwritev2(int fd, const struct iovec *parts, int count, off_t at, int flags)
@@ -699,15 +700,15 @@ EXPORT ssize_t pwritev2(int fd, const struct iovec *parts, int count, off_t at, 
     return pwritev64v2(fd, parts, count, at, flags);
 }
 
-EXPORT int ftruncate64(int fd, off64_t length) { READY; return length_call(fd, 0, length, -1); }
+EXPORT int ftruncate64(int fd, off64_t length) { INIT; return length_call(fd, 0, length, -1); }
 EXPORT int ftruncate(int fd, off_t length) { return ftruncate64(fd, length); }
-EXPORT int fallocate64(int fd, int mode, off64_t at, off64_t size) { READY; return length_call(fd, at, size, mode); }
+EXPORT int fallocate64(int fd, int mode, off64_t at, off64_t size) { INIT; return length_call(fd, at, size, mode); }
 EXPORT int fallocate(int fd, int mode, off_t at, off_t size) { return fallocate64(fd, mode, at, size); }
 EXPORT int posix_fallocate64(int fd, off64_t at, off64_t size) { return fallocate64(fd, 0, at, size) ? errno : 0; }
 EXPORT int posix_fallocate(int fd, off_t at, off_t size) { return posix_fallocate64(fd, at, size); }
 EXPORT int truncate64(const char *path, off64_t length)
 {
-    READY;
+    INIT;
     int fd = open_call(AT_FDCWD, path, O_WRONLY | O_CLOEXEC, 0);
     if (fd < 0)
         return -1;
@@ -718,73 +719,73 @@ EXPORT int truncate64(const char *path, off64_t length)
 }
 EXPORT int truncate(const char *path, off_t length) { return truncate64(path, length); }
 
-EXPORT int fsync(int fd) { READY; return sync_call(SYS_fsync, fd); }
-EXPORT int fdatasync(int fd) { READY; return sync_call(SYS_fdatasync, fd); }
-EXPORT int syncfs(int fd) { READY; return sync_call(SYS_syncfs, fd); }
-/* sync and sync_file_range promise nothing that survives a power cut: they pass, and nothing counts as synced. */
+EXPORT int fsync(int fd) { INIT; return sync_call(SYS_fsync, fd); }
+EXPORT int fdatasync(int fd) { INIT; return sync_call(SYS_fdatasync, fd); }
+EXPORT int syncfs(int fd) { INIT; return sync_call(SYS_syncfs, fd); }
+/* sync and sync_file_range guarantee no durability, so they are not intercepted and mark nothing as synced. */
 
-EXPORT int unlink(const char *path) { READY; return unlink_call(AT_FDCWD, path, 0); }
-EXPORT int unlinkat(int at, const char *path, int flags) { READY; return unlink_call(at, path, flags); }
-EXPORT int rmdir(const char *path) { READY; return unlink_call(AT_FDCWD, path, AT_REMOVEDIR); }
+EXPORT int unlink(const char *path) { INIT; return unlink_call(AT_FDCWD, path, 0); }
+EXPORT int unlinkat(int at, const char *path, int flags) { INIT; return unlink_call(at, path, flags); }
+EXPORT int rmdir(const char *path) { INIT; return unlink_call(AT_FDCWD, path, AT_REMOVEDIR); }
 EXPORT int remove(const char *path)
 {
-    READY;
+    INIT;
     int result = unlink_call(AT_FDCWD, path, 0);
     return result != 0 && (errno == EISDIR || errno == EPERM) ? unlink_call(AT_FDCWD, path, AT_REMOVEDIR) : result;
 }
-EXPORT int rename(const char *from, const char *to) { READY; return rename_call(AT_FDCWD, from, AT_FDCWD, to, 0); }
+EXPORT int rename(const char *from, const char *to) { INIT; return rename_call(AT_FDCWD, from, AT_FDCWD, to, 0); }
 EXPORT int renameat(int at, const char *from, int to_at, const char *to)
 {
-    READY;
+    INIT;
     return rename_call(at, from, to_at, to, 0);
 }
 EXPORT int renameat2(int at, const char *from, int to_at, const char *to, unsigned flags)
 {
-    READY;
+    INIT;
     return rename_call(at, from, to_at, to, flags);
 }
-EXPORT int link(const char *from, const char *to) { READY; return link_call(AT_FDCWD, from, AT_FDCWD, to, 0); }
+EXPORT int link(const char *from, const char *to) { INIT; return link_call(AT_FDCWD, from, AT_FDCWD, to, 0); }
 EXPORT int linkat(int at, const char *from, int to_at, const char *to, int flags)
 {
-    READY;
+    INIT;
     return link_call(at, from, to_at, to, flags);
 }
-EXPORT int mkdir(const char *path, mode_t mode) { READY; return mkdir_call(AT_FDCWD, path, mode); }
-EXPORT int mkdirat(int at, const char *path, mode_t mode) { READY; return mkdir_call(at, path, mode); }
+EXPORT int mkdir(const char *path, mode_t mode) { INIT; return mkdir_call(AT_FDCWD, path, mode); }
+EXPORT int mkdirat(int at, const char *path, mode_t mode) { INIT; return mkdir_call(at, path, mode); }
 
-/* ------------------------------------------------------------------------- what is passed on, or not supported --- */
+/* ------------------------------------------------------------------- functions that are unsupported under root --- */
 
 #define REAL(type, name) ((type)dlsym(RTLD_NEXT, name))
 #define STDIO_WRITES(mode) (strpbrk(mode, "wa+") != NULL)
 
 EXPORT FILE *fopen64(const char *path, const char *mode)
 {
-    READY;
+    INIT;
     if (STDIO_WRITES(mode))
-        refuse_path("fopen", AT_FDCWD, path);
+        reject_path("fopen", AT_FDCWD, path);
     return REAL(FILE * (*)(const char *, const char *), "fopen64")(path, mode);
 }
 EXPORT FILE *fopen(const char *path, const char *mode) { return fopen64(path, mode); }
 EXPORT FILE *freopen64(const char *path, const char *mode, FILE *file)
 {
-    READY;
+    INIT;
     if (path != NULL && STDIO_WRITES(mode))
-        refuse_path("freopen", AT_FDCWD, path);
+        reject_path("freopen", AT_FDCWD, path);
     return REAL(FILE * (*)(const char *, const char *, FILE *), "freopen64")(path, mode, file);
 }
 EXPORT FILE *freopen(const char *path, const char *mode, FILE *file) { return freopen64(path, mode, file); }
 EXPORT FILE *fdopen(int fd, const char *mode)
 {
-    READY;
+    INIT;
     if (STDIO_WRITES(mode))
-        refuse_descriptor("fdopen", fd);
+        reject_descriptor("fdopen", fd);
     return REAL(FILE * (*)(int, const char *), "fdopen")(fd, mode);
 }
 EXPORT void *mmap64(void *at, size_t size, int protection, int flags, int fd, off64_t offset)
 {
-    READY;
+    INIT;
     if (protection & PROT_WRITE && flags & MAP_SHARED && !(flags & MAP_ANONYMOUS))
-        refuse_descriptor("mmap", fd);
+        reject_descriptor("mmap", fd);
     return (void *)system_call(SYS_mmap, at, size, (long)protection, (long)flags, (long)fd, offset);
 }
 EXPORT void *mmap(void *at, size_t size, int protection, int flags, int fd, off_t offset)
@@ -793,47 +794,47 @@ EXPORT void *mmap(void *at, size_t size, int protection, int flags, int fd, off_
 }
 EXPORT ssize_t copy_file_range(int from, off64_t *from_at, int to, off64_t *to_at, size_t size, unsigned flags)
 {
-    READY;
-    refuse_descriptor("copy_file_range", to);
+    INIT;
+    reject_descriptor("copy_file_range", to);
     return system_call(SYS_copy_file_range, from, from_at, to, to_at, size, flags);
 }
 EXPORT ssize_t sendfile64(int to, int from, off64_t *at, size_t size)
 {
-    READY;
-    refuse_descriptor("sendfile", to);
+    INIT;
+    reject_descriptor("sendfile", to);
     return system_call(SYS_sendfile, to, from, at, size);
 }
 EXPORT ssize_t sendfile(int to, int from, off_t *at, size_t size) { return sendfile64(to, from, at, size); }
 EXPORT ssize_t splice(int from, off64_t *from_at, int to, off64_t *to_at, size_t size, unsigned flags)
 {
-    READY;
-    refuse_descriptor("splice", to);
+    INIT;
+    reject_descriptor("splice", to);
     return system_call(SYS_splice, from, from_at, to, to_at, size, flags);
 }
 EXPORT int symlinkat(const char *target, int at, const char *path)
 {
-    READY;
-    refuse_path("symlink", at, path);
+    INIT;
+    reject_path("symlink", at, path);
     return (int)system_call(SYS_symlinkat, target, at, path);
 }
 EXPORT int symlink(const char *target, const char *path) { return symlinkat(target, AT_FDCWD, path); }
 EXPORT int mknodat(int at, const char *path, mode_t mode, dev_t device)
 {
-    READY;
-    refuse_path("mknod", at, path);
+    INIT;
+    reject_path("mknod", at, path);
     return (int)system_call(SYS_mknodat, at, path, mode, device);
 }
 EXPORT int mknod(const char *path, mode_t mode, dev_t device) { return mknodat(AT_FDCWD, path, mode, device); }
 
-/* Programs that make system calls by number. */
+/* Intercept system calls that are made by number. */
 EXPORT long syscall(long number, ...)
 {
-    va_list more;
-    va_start(more, number);
-    long a = va_arg(more, long), b = va_arg(more, long), c = va_arg(more, long);
-    long d = va_arg(more, long), e = va_arg(more, long), f = va_arg(more, long);
-    va_end(more);
-    READY;
+    va_list ap;
+    va_start(ap, number);
+    long a = va_arg(ap, long), b = va_arg(ap, long), c = va_arg(ap, long);
+    long d = va_arg(ap, long), e = va_arg(ap, long), f = va_arg(ap, long);
+    va_end(ap);
+    INIT;
     switch (number) {
     case SYS_io_uring_setup: errno = ENOSYS; return -1;
     case SYS_write: return write(a, (const void *)b, (size_t)c);
@@ -846,10 +847,10 @@ EXPORT long syscall(long number, ...)
     case SYS_fallocate: return fallocate64((int)a, (int)b, c, d);
     case SYS_renameat2: return renameat2((int)a, (const char *)b, (int)c, (const char *)d, (unsigned)e);
     case SYS_unlinkat: return unlinkat((int)a, (const char *)b, (int)c);
-    case SYS_copy_file_range: refuse_descriptor("copy_file_range", (int)c); break;
-    case SYS_pwritev: case SYS_pwritev2: refuse_descriptor("pwritev by number", (int)a); break;
-    case SYS_sendfile: refuse_descriptor("sendfile", (int)a); break;
-    case SYS_splice: refuse_descriptor("splice", (int)c); break;
+    case SYS_copy_file_range: reject_descriptor("copy_file_range", (int)c); break;
+    case SYS_pwritev: case SYS_pwritev2: reject_descriptor("pwritev by number", (int)a); break;
+    case SYS_sendfile: reject_descriptor("sendfile", (int)a); break;
+    case SYS_splice: reject_descriptor("splice", (int)c); break;
     default: break;
     }
     return system_call(number, a, b, c, d, e, f);

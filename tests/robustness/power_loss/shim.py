@@ -1,14 +1,15 @@
-"""The shim of shim.c from Python: build it, run a process under it, and set its rules while that runs.
+"""Python interface to shim.c: build the library, run a process under it, and change its rules at run time.
 
-::
+Example::
 
-    shim = Shim(root=folder / "disk", aside=folder / "shim", journal=False)
-    environment = server_environment | shim.environment()      # for the process to be watched
-    rule = shim.rule(Rule({Kind.SYNC}, "data/db/*.log", error=errno.EIO, skip=5))   # the sixth sync of a WAL fails
-    shim.counts(rule)                                           # how many it saw, how many it hit
-    shim.clear()                                                # all rules off
+    shim = Shim(folder / "disk", folder / "shim", journal=False)
+    environment = server_environment | shim.environment()
+    rule = shim.add_rule(Rule({CallKind.SYNC}, "data/db/*.log", error=errno.EIO, skip=5))  # Fail from the sixth fsync.
+    matched, fired = shim.counts(rule)
+    shim.clear()
 
-``root`` is made when it is not there; patterns match names below it. Faults need no journal; a power cut does.
+``root`` is created if necessary, and patterns match paths relative to it. Fault injection works without a journal; a
+power cut requires one.
 """
 
 import dataclasses
@@ -28,13 +29,13 @@ from tests.support.server_process import ROOT
 SOURCE: Final = Path(__file__).with_name("shim.c")
 RULES: Final = 32
 KILL: Final = -1
-"""In place of an error: the process is killed instead of making the call."""
+"""Value of ``Rule.error`` that kills the process instead of making the call."""
 
 _RULE: Final = struct.Struct("=IIiIQQQQQ200s")
 
 
 class Kind(enum.IntEnum):
-    """What a call does; ``enum kind`` of shim.c."""
+    """The kind of a system call. It mirrors ``enum kind`` in shim.c."""
 
     CREATE = 1
     WRITE = 2
@@ -51,27 +52,27 @@ class Kind(enum.IntEnum):
 
 
 ANY: Final = frozenset(Kind) - {Kind.SYNC_ALL, Kind.START, Kind.UNKNOWN}
-"""What rules can be about."""
+"""All call kinds that a rule can match."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rule:
-    """What happens to matching calls: ``skip`` of them pass, then ``times`` of them (0: all) are hit."""
+    """A fault injection rule. It lets ``skip`` matching calls pass, then fires for ``times`` calls (0 means all)."""
 
     kinds: AbstractSet[Kind]
     pattern: str
-    """``fnmatch`` of the name below the root, as it was when the file was opened or is now; ``*`` matches ``/`` too."""
+    """An ``fnmatch`` pattern for the file's path relative to the root. ``*`` also matches ``/``."""
     error: int = 0
-    """What errno the call fails with, without being made. 0: it is made. ``KILL``: see there."""
+    """The errno to return instead of making the call, 0 to make the call, or ``KILL``."""
     skip: int = 0
     times: int = 0
     delay_ms: float = 0.0
     after: int | None = None
-    """The number of a rule that must have hit something first; until then nothing is counted."""
+    """Index of a rule that must fire first. Until it has, this rule counts no calls."""
 
 
 def build(source: Path = SOURCE) -> Path:
-    """Compile a shim, unless that was done before; the library."""
+    """Compile a shim unless it is cached, and return the path of the shared library."""
     name = hashlib.sha256(source.read_bytes()).hexdigest()[:16]
     library = ROOT / ".cache" / "power" / f"shim-{name}.so"
     if not library.exists():
@@ -86,15 +87,16 @@ def build(source: Path = SOURCE) -> Path:
 
 
 class Shim:
-    """One watched folder, and what the shim keeps aside from it."""
+    """A watched directory, together with the shim's rules and journal."""
 
     def __init__(self, root: Path, aside: Path, *, journal: bool) -> None:
-        """Make both folders; nothing is watched until a process runs with ``environment``.
+        """Create both directories. Nothing is watched until a process runs with ``environment``.
 
         Args:
-            root: the folder to watch.
-            aside: where the rules, the journal and the graveyard are, on the same file system and not below ``root``.
-            journal: whether to keep a journal.
+            root: The directory to watch.
+            aside: The directory for the rules, the journal and the graveyard. It must be outside ``root``, on the same
+                file system.
+            journal: Whether to keep a journal.
         """
         self.library = build()
         self.root = root
@@ -108,14 +110,14 @@ class Shim:
             self._rules = mmap.mmap(file.fileno(), 0)
 
     def environment(self) -> dict[str, str]:
-        """What to add to the environment of the process to be watched."""
+        """Return the environment variables that load the shim into a process."""
         added = {"LD_PRELOAD": str(self.library), "SHIM_ROOT": str(self.root), "SHIM_CONTROL": str(self._control)}
         if self.journal is not None:
             added |= {"SHIM_JOURNAL": str(self.journal), "SHIM_GRAVEYARD": str(self.graveyard)}
         return added
 
     def rule(self, rule: Rule) -> int:
-        """Set a rule, from now on; its number."""
+        """Activate a rule and return its index."""
         number = next(each for each in range(RULES) if not self._rules[each * _RULE.size])
         kinds = sum(1 << kind for kind in rule.kinds)
         after = 0 if rule.after is None else rule.after + 1
@@ -125,15 +127,15 @@ class Shim:
         packed = _RULE.pack(0, kinds, rule.error, after, *numbers, pattern)
         start = number * _RULE.size
         self._rules[start : start + _RULE.size] = packed
-        self._rules[start] = 1  # last: from here the process obeys it
+        self._rules[start] = 1  # Set the active flag last, because the process applies the rule from then on.
         return number
 
     def counts(self, rule: int) -> tuple[int, int]:
-        """How many calls a rule has matched, and how many of them it hit."""
+        """Return the number of calls that a rule has matched, and the number for which it fired."""
         unpacked = _RULE.unpack_from(self._rules, rule * _RULE.size)
         return unpacked[7], unpacked[8]
 
     def clear(self) -> None:
-        """Take all rules away."""
+        """Deactivate all rules."""
         for number in range(RULES):
             self._rules[number * _RULE.size] = 0

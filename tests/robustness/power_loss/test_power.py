@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.power_loss.lives import attack
+from tests.robustness.power_loss.runner import attack
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def test_power_cuts_under_load(rounds: int, tmp_path: Path, capsys: pytest.Captu
         figures = attack(rounds, seed, tmp_path)
         print(figures)
     shown = "\n".join(f"- {wrong}" for wrong in figures.wrong[:50])
-    assert not figures.wrong, f"POWER_SEED={seed}: {len(figures.wrong)} contradictions\n{shown}"
+    assert not figures.wrong, f"POWER_SEED={seed}: {len(figures.wrong)} violations\n{shown}"
     assert figures.rounds == rounds
     assert figures.cuts > 0
     assert figures.loss.unsynced > 0

@@ -1,4 +1,4 @@
-"""The journal misses nothing, and a cut takes only what was not synced."""
+"""Tests that the journal records every change, and that a power cut drops only unsynced data."""
 
 import os
 import random
@@ -9,18 +9,18 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.storage.crashes import DATA, MIB, reopen, row, turns, write
+from tests.robustness.power_loss.crash_points import moments, suspicious
 from tests.robustness.power_loss.cut import LAWFUL, NOTHING, Disk, leave
 from tests.robustness.power_loss.journal import JournalError
-from tests.robustness.power_loss.moments import moments, suspicious
 from tests.robustness.power_loss.shim import KILL, Kind, Rule, Shim
 from tests.robustness.power_loss.test_power_shim import run
 
 pytestmark = pytest.mark.integration
 
-SOLID, LOOSE = b"s" * 10_000, b"l" * 20_000
+SYNCED, UNSYNCED = b"s" * 10_000, b"l" * 20_000
 
 PROGRAM = f"""
-SOLID, LOOSE = {SOLID!r}, {LOOSE!r}
+SYNCED, UNSYNCED = {SYNCED!r}, {UNSYNCED!r}
 def make(name, synced, more=b""):
     file = os.open(name, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
     os.write(file, synced)
@@ -32,29 +32,29 @@ def sync(name):
     os.fsync(folder)
     os.close(folder)
 
-make("appended", SOLID, LOOSE)
-again = make("overwritten", SOLID)
+make("appended", SYNCED, UNSYNCED)
+again = make("overwritten", SYNCED)
 for name in ("gone", "renamed", "target", "linked"):
     make(name, name.encode())
-shorter = make("shorter", SOLID)
+shorter = make("shorter", SYNCED)
 os.mkdir("d")
-make("d/inside", SOLID)
+make("d/inside", SYNCED)
 os.mkdir("d/deeper")
 sync("d")
 sync(".")
-# From here on nothing is synced but "nameless".
+# No directory is synced after this point, and of the files only those that make() creates.
 os.pwrite(again, b"o" * 5_000, 2_000)
 os.unlink("gone")
 os.rename("renamed", "target")
 os.link("linked", "second")
 os.ftruncate(shorter, 100)
 os.writev(shorter, [b"x", b"y" * 50])
-make("nameless", SOLID)
+make("nameless", SYNCED)
 os.mkdir("e")
-make("e/inside", SOLID)
+make("e/inside", SYNCED)
 os.rmdir("d/deeper")
 with open("d/stdio", "wb") as file:
-    file.write(LOOSE)
+    file.write(UNSYNCED)
 with open("d/stdio", "ab") as file:
     file.write(b"more")
 os.truncate("d/stdio", 100)
@@ -77,42 +77,42 @@ def test_the_harshest_cut_leaves_what_was_synced(tmp_path: Path) -> None:
     names = ["appended", "d", "d/deeper", "d/inside", "gone", "linked", "overwritten", "renamed", "shorter", "target"]
     assert sorted(found) == names
     for name in ("appended", "overwritten", "shorter", "d/inside"):
-        assert found[name].read_bytes() == SOLID, name
+        assert found[name].read_bytes() == SYNCED, name
     for name in ("gone", "renamed", "target", "linked"):
         assert found[name].read_bytes() == name.encode(), name
-    assert loss.dropped > len(LOOSE)
+    assert loss.dropped > len(UNSYNCED)
     assert loss.names == 9
     assert not list(shim.graveyard.iterdir())
-    # And again, from where the cut left it.
+    # Cut the power again, starting from the result of the first cut.
     assert run(shim, "make = os.open('appended', os.O_RDWR)\nos.pwrite(make, b'more', 9_000)").returncode == 0
     disk.cut(random.Random(1), NOTHING)
-    assert found["appended"].read_bytes() == SOLID
+    assert found["appended"].read_bytes() == SYNCED
 
 
 def test_chance_leaves_anything_lawful(tmp_path: Path) -> None:
-    """Every bound holds in every outcome, and over many everything that may happen does."""
+    """Check that every outcome respects the invariants, and that all possible outcomes eventually occur."""
     _, disk = played(tmp_path)
     model = disk.model()
     seen: set[str] = set()
     for seed in range(300):
-        left = tmp_path / "left"
+        left = tmp_path / "image"
         leave(model, left, random.Random(seed), LAWFUL)
         appended, again = (left / "appended").read_bytes(), (left / "overwritten").read_bytes()
-        assert appended[: len(SOLID)] == SOLID
-        assert len(SOLID) <= len(appended) <= len(SOLID + LOOSE)
-        assert len(again) == len(SOLID)
-        assert again[:2_000] + again[7_000:] == SOLID[:5_000]
+        assert appended[: len(SYNCED)] == SYNCED
+        assert len(SYNCED) <= len(appended) <= len(SYNCED + UNSYNCED)
+        assert len(again) == len(SYNCED)
+        assert again[:2_000] + again[7_000:] == SYNCED[:5_000]
         assert set(again[2_000:7_000]) <= set(b"so")
-        assert (left / "d" / "inside").read_bytes() == SOLID
-        tail = appended[len(SOLID) :]
+        assert (left / "d" / "inside").read_bytes() == SYNCED
+        tail = appended[len(SYNCED) :]
         pages = {tail[at : at + 512].strip(b"l") == b"" for at in range(0, len(tail), 512)}
         outcomes = {
             "nothing appended": not tail,
-            "all appended": tail == LOOSE,
-            "a prefix": tail and LOOSE.startswith(tail) and tail != LOOSE,
+            "all appended": tail == UNSYNCED,
+            "a prefix": tail and UNSYNCED.startswith(tail) and tail != UNSYNCED,
             "a hole": pages == {True, False} and set(tail) == set(b"l\0"),
             "garbage": bool(set(tail) - set(b"l\0")),
-            "the overwrite in part": set(again[2_000:7_000]) == set(b"so"),
+            "partial overwrite": set(again[2_000:7_000]) == set(b"so"),
             "the unlink undone": (left / "gone").exists(),
             "the unlink done": not (left / "gone").exists(),
             "the rename undone": (left / "renamed").exists() and (left / "target").read_bytes() == b"target",
@@ -120,8 +120,8 @@ def test_chance_leaves_anything_lawful(tmp_path: Path) -> None:
             "synced bytes without a name": not (left / "nameless").exists(),
             "a name": (left / "nameless").exists(),
             "a second name": (left / "second").exists(),
-            "a directory without what is in it": (left / "e").exists() and not (left / "e" / "inside").exists(),
-            "a new name behind one that is lost": (left / "e").exists() and not (left / "nameless").exists(),
+            "a directory without its entries": (left / "e").exists() and not (left / "e" / "inside").exists(),
+            "a later entry survives an earlier one": (left / "e").exists() and not (left / "nameless").exists(),
         }
         seen |= {name for name, true in outcomes.items() if true}
         missing = set(outcomes) - seen
@@ -136,22 +136,22 @@ def _remove(folder: Path) -> None:
 
 
 PASSED_BY: dict[str, Callable[[Path], object]] = {
-    "an append": lambda root: (root / "d" / "inside").write_bytes(SOLID + b"x"),
-    "an overwrite": lambda root: (root / "overwritten").write_bytes(SOLID),
-    "a cut": lambda root: os.truncate(root / "appended", 3),
+    "an append": lambda root: (root / "d" / "inside").write_bytes(SYNCED + b"x"),
+    "an overwrite": lambda root: (root / "overwritten").write_bytes(SYNCED),
+    "a truncation": lambda root: os.truncate(root / "appended", 3),
     "a new file": lambda root: (root / "new").write_bytes(b""),
     "a removal": lambda root: (root / "linked").unlink(),
     "a rename": lambda root: (root / "linked").rename(root / "other"),
-    "a change to a file that the journal does not name": lambda root: (root / "before").write_bytes(b"other!"),
+    "a change to a file that is not in the journal": lambda root: (root / "before").write_bytes(b"other!"),
 }
 
 
-@pytest.mark.parametrize("how", PASSED_BY)
-def test_what_passes_the_shim_by_is_noticed(tmp_path: Path, how: str) -> None:
+@pytest.mark.parametrize("change", PASSED_BY)
+def test_what_passes_the_shim_by_is_noticed(tmp_path: Path, change: str) -> None:
     (tmp_path / "disk").mkdir()
     (tmp_path / "disk" / "before").write_bytes(b"before")
     shim, disk = played(tmp_path)
-    PASSED_BY[how](shim.root)
+    PASSED_BY[change](shim.root)
     with pytest.raises(JournalError):
         disk.cut(random.Random(0))
 
@@ -174,7 +174,7 @@ def test_a_call_it_does_not_know_ends_the_process_and_the_journal(tmp_path: Path
     done = run(shim, UNKNOWN[call])
     assert done.returncode == -signal.SIGABRT or call == "another process"
     assert "shim: " in done.stderr
-    with pytest.raises(JournalError, match="does not know"):
+    with pytest.raises(JournalError, match="unsupported call"):
         disk.cut(random.Random(0))
 
 
@@ -209,7 +209,7 @@ os.fsync(file)
 
 
 def test_every_byte_of_the_store_is_seen(tmp_path: Path) -> None:
-    """RocksDB inside the extension module: table files, write-ahead logs, compactions and all."""
+    """Check that the shim sees the SST, WAL and compaction I/O of the RocksDB extension module."""
     shim, disk = played(
         tmp_path,
         """
@@ -238,7 +238,7 @@ for _ in range(3):
 
 
 def test_an_earlier_moment(tmp_path: Path) -> None:
-    """At each end of a sync what it covers becomes durable, and not before."""
+    """Check that data becomes durable when its fsync completes, and not earlier."""
     program = """
 file = os.open("a.log", os.O_RDWR | os.O_CREAT)
 os.fsync(os.open(".", os.O_RDONLY))
@@ -258,7 +258,7 @@ os.fsync(file)
     seen = []
     for kind, places in sorted(moments(model).items()):
         for moment in places:
-            left = tmp_path / "left"
+            left = tmp_path / "image"
             leave(model.at(moment), left, random.Random(0), NOTHING)
             name = left / "a.log"
             seen.append((kind, name.read_bytes() if name.exists() else b"no name"))
@@ -267,6 +267,6 @@ os.fsync(file)
     assert ends[:6] == [b"", b"1", b"1", b"12", b"12", b"123"]
     assert ends[-2:] == [b"123", b"1235"]
     assert [content for kind, content in seen if kind == "sync of a directory"] == [b"no name", b""]
-    # Two files unsynced at once; and a record while one is.
+    # One point has two unsynced WALs; at the other, synced-batch is synced while one WAL is unsynced.
     contents = [len(model.at(moment).files) for moment in suspicious(model)]
     assert len(contents) == 2

@@ -1,4 +1,4 @@
-"""The shim that stands between a process and its files: what it sees, and what it injects."""
+"""Tests of the shim's fault injection rules."""
 
 import errno
 import os
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.integration
 
 
 def run(shim: Shim, program: str) -> subprocess.CompletedProcess[str]:
-    """A Python program in the watched folder, with ``os``, ``errno``, ``time`` and ``fails`` at hand."""
+    """Run a Python program under the shim. It can use ``os``, ``errno``, ``time`` and ``fails`` without imports."""
     helpers = """
 import errno, os, time
 def fails(call, *arguments):

@@ -1,6 +1,6 @@
-"""The store alone, killed at every single call of its first start, of a WAL switch and of its end, and then cut.
+"""Power cuts of the store alone, at every system call of its first start, of a WAL switch and of its shutdown.
 
-Nothing that was not synced survives these cuts: the harshest ones.
+Every crash point is tested with the worst case, in which no unsynced data survives, and with random outcomes.
 """
 
 import random
@@ -37,7 +37,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 
 class Store:
-    """A data directory on a disk of its own, and the turns that were acknowledged there."""
+    """A data directory on its own journaled disk, and the last batch that was acknowledged on it."""
 
     def __init__(self, folder: Path) -> None:
         self.shim = Shim(folder / "disk", folder / "aside", journal=True)
@@ -45,24 +45,24 @@ class Store:
         self.disk = Disk(self.shim)
         self.synced = 0
         self.calls = 0
-        """How many calls the last run made, its last one included."""
+        """Number of system calls that the last run made, including the one at which it was killed."""
 
     def run(self, skip: int) -> bool:
-        """Run the program, killed at a call of it; whether it came to its end."""
+        """Run the program, killing it after ``skip`` system calls. Return whether it ran to completion."""
         self.shim.clear()
         rule = self.shim.rule(Rule(ANY, "*", error=KILL, skip=skip))
         done = subprocess.run(
             [sys.executable, "-c", PROGRAM, str(self.data)],
             env=clean_environment() | self.shim.environment(), capture_output=True, text=True, check=False,
         )  # fmt: skip
-        assert done.returncode == -9, f"skip={skip}: ended with {done.returncode}: {done.stderr}"
+        assert done.returncode == -9, f"skip={skip}: exited with code {done.returncode}: {done.stderr}"
         said = done.stdout.split()
         self.synced = max([self.synced, *(int(word) for word in said if word.isdigit())])
         self.calls = self.shim.counts(rule)[0]
         return said[-1:] == ["closed"]
 
     def check(self, place: Path) -> None:
-        """Open what a power cut left: it is not refused, and holds every acknowledged turn."""
+        """Check that the store opens after a power cut and holds every acknowledged batch."""
         kv = RocksKv.open(place / "data", memory_budget=16 * MIB, flush_bytes=4 * MIB, clock=ManualClock())
         try:
             assert turns(kv) == list(range(1, kv.last_seq + 1))
@@ -71,10 +71,10 @@ class Store:
             kv.close()
 
     def check_cuts(self, seed: int, outcomes: int) -> None:
-        """Try the harshest cuts of this moment, and some that chance chooses."""
+        """Check the two worst-case outcomes of a power cut, and ``outcomes`` random ones."""
         model = self.disk.model()
         for number, weights in enumerate([NOTHING, NAMES_ONLY, *[LAWFUL] * outcomes]):
-            left = self.shim.root.with_name(f"left-{number}")
+            left = self.shim.root.with_name(f"image-{number}")
             leave(model, left, random.Random(f"{seed}/{number}"), weights, link=False)
             try:
                 self.check(left)
@@ -105,7 +105,7 @@ def test_what_a_killed_start_left_unsynced_is_relied_on_by_the_next(tmp_path: Pa
             break
         store.disk.settle()
         assert store.run(1_000_000)
-        assert store.calls <= 2 * calls, "a start after a start that was killed makes about as many"
+        assert store.calls <= 2 * calls, "restart after a killed start made too many system calls"
         store.check_cuts(skip, outcomes=2)
         shutil.rmtree(tmp_path / str(skip))
         skip += 1

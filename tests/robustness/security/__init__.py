@@ -1,1 +1,1 @@
-"""Attacks on a node that knows who asks: each one tried, with the answer that it got (docs/attacks.md)."""
+"""Attacks on a node with authentication enabled. docs/attacks.md lists the responses."""

@@ -1,4 +1,4 @@
-"""``python -m tests.robustness.security``: try all attacks, and write what was answered into docs/attacks.md."""
+"""Run all attacks and write the responses to docs/attacks.md: ``python -m tests.robustness.security``."""
 
 import tempfile
 from pathlib import Path
@@ -11,12 +11,16 @@ PAGE = ROOT / "docs" / "attacks.md"
 BEGIN = "| attack | answer |\n|---|---|\n"
 
 
-def table(it: Target) -> str:
-    """A row for each attack. Raises AssertionError: one left something behind."""
+def table(target: Target) -> str:
+    """Run every attack and return a Markdown table of the responses.
+
+    Raises:
+        AssertionError: An attack modified data or leaked a token.
+    """
     rows = []
     for name, attack in ATTACKS.items():
-        answer = attack(it)
-        wrong = it.unharmed()
+        answer = attack(target)
+        wrong = target.unharmed()
         assert not wrong, f"{name}: {answer}; {wrong}"
         rows.append(f"| {name} | {answer} |\n")
     return BEGIN + "".join(rows)
@@ -24,8 +28,8 @@ def table(it: Target) -> str:
 
 def main() -> None:
     before = PAGE.read_text()
-    with tempfile.TemporaryDirectory() as folder, Target(Path(folder)).running() as it:
-        found = table(it)
+    with tempfile.TemporaryDirectory() as folder, Target(Path(folder)).running() as target:
+        found = table(target)
     start = before.index(BEGIN)
     PAGE.write_text(before[:start] + found + before[before.find("\n\n", start) + 1 :])
 

@@ -1,4 +1,4 @@
-"""The node that is attacked: real, on loopback, as ``durable-streams secure`` makes it, with an issuer beside it."""
+"""The node under attack: a real process configured by ``durable-streams secure``, plus a JWT issuer."""
 
 import contextlib
 import http.client
@@ -16,8 +16,8 @@ from tests.cluster.auth.factories import AUDIENCE, ISSUER, RSA, jwks
 from tests.support.server_process import LOOPBACK, Server, running
 
 SECRET = "private/1"
-"""A stream that attackers want to read, change, or know of."""
-CONTENT = b"nobody's business"
+"""The stream that attackers try to read, modify or detect."""
+CONTENT = b"confidential data"
 POLICY = f"""
 [[token]]
 name = "fixed"
@@ -34,7 +34,7 @@ allow = ["all:users/{{sub}}/"]
 
 
 class Target:
-    """What attackers know of it, and what the operator does."""
+    """A secured node, with helpers for sending requests to it and for checking its integrity."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "secure"
@@ -47,7 +47,7 @@ class Target:
         self.server = Server(folder / "node", ["--config", str(self.folder / "node.toml")])
         self.believes = ssl.create_default_context(cafile=self.folder / "ca.crt")
         self.shown: list[str] = []
-        """Tokens that were sent."""
+        """All tokens that were sent. None of them may appear in the log."""
 
     def mint(self, **allowed: Any) -> str:
         token = tokens.mint(self.key, **allowed)
@@ -62,7 +62,7 @@ class Target:
             yield self
 
     def ask(self, method: str, target: str, token: str | None = None, body: bytes = b"", **headers: str) -> str:
-        """One request; its answer in a line."""
+        """Send one request and return a one-line summary of the response."""
         given = {"content-type": "text/plain", **{name.replace("_", "-"): value for name, value in headers.items()}}
         if token is not None:
             given["authorization"] = f"Bearer {token}"
@@ -72,7 +72,7 @@ class Target:
             response = connection.getresponse()
             return said(response.status, response.read())
         except (ConnectionError, http.client.HTTPException, ssl.SSLError) as error:
-            return f"cut off ({type(error).__name__})"
+            return f"disconnected ({type(error).__name__})"
         finally:
             connection.close()
 
@@ -85,20 +85,20 @@ class Target:
             yield it
 
     def unharmed(self) -> list[str]:
-        """What is not as it was."""
+        """Return the signs of a successful attack: modified or new streams, leaked tokens, and forged log lines."""
         owner = self.mint(allow=["all:*"])
         found = self.ask("GET", f"/v1/stream/{SECRET}", owner)
         listed = self.ask("GET", "/v1/stream/", owner)
         log = (self.server.folder / "stderr.log").read_text()
-        wrong = [] if found == f"200: {CONTENT.decode()}" else [f"the stream is another: {found}"]
-        wrong += [] if listed.count('"path"') == 1 else [f"streams were made: {listed}"]
-        wrong += [f"a token is in the log: {each}" for each in (*self.shown, self.key) if each in log]
-        wrong += [f"a line that is none: {each}" for each in log.splitlines() if not each.startswith("20")]
+        wrong = [] if found == f"200: {CONTENT.decode()}" else [f"stream was modified: {found}"]
+        wrong += [] if listed.count('"path"') == 1 else [f"streams were created: {listed}"]
+        wrong += [f"token leaked to the log: {token}" for token in (*self.shown, self.key) if token in log]
+        wrong += [f"malformed log line: {line}" for line in log.splitlines() if not line.startswith("20")]
         return wrong
 
 
 def said(status: int, body: bytes) -> str:
-    """An answer in a line."""
+    """Return a one-line summary of a response."""
     try:
         error = json.loads(body)["error"]
     except (ValueError, LookupError, TypeError):
@@ -108,7 +108,7 @@ def said(status: int, body: bytes) -> str:
 
 
 def patiently(answer: Any, wanted: str, limit_s: float = 5.0) -> str:
-    """Ask until that is the answer, for as long as a change of the policy may take."""
+    """Poll until the result equals ``wanted`` or the timeout expires, and return the last result."""
     end = time.monotonic() + limit_s
     while (found := answer()) != wanted and time.monotonic() < end:
         time.sleep(0.1)

@@ -1,4 +1,4 @@
-"""What an orchestrator does: it starts nodes again that ended by themselves; and what people do if that is no help."""
+"""A supervisor that restarts nodes that exit, and follows their recovery instructions if that does not help."""
 
 import asyncio
 from typing import NamedTuple
@@ -8,11 +8,11 @@ from tests.robustness.chaos.cluster import Cluster, Node
 
 LOOK_S = 0.1
 TRIES = 2
-"""So often the same words are heard before somebody does what they say."""
+"""Number of consecutive exits with the same error after which the supervisor follows the instructions."""
 
 
 class End(NamedTuple):
-    """A process that ended by itself."""
+    """An exit that the harness did not cause."""
 
     node: str
     code: int
@@ -20,17 +20,17 @@ class End(NamedTuple):
 
 
 class Keeper:
-    """Of all nodes of a cluster, while it runs."""
+    """A process supervisor for all nodes of a cluster."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.ends: list[End] = []
         self.emptied: list[str] = []
-        """Nodes whose words said to empty their directories, which was done."""
+        """Nodes whose data directory was wiped because their error message asked for it."""
         self.wrong: list[str] = []
 
     async def run(self, stopped: asyncio.Event) -> None:
-        """Until it is stopped."""
+        """Restart exited nodes until ``stopped`` is set or a violation is found."""
         while not stopped.is_set() and not self.wrong:
             for node in self._cluster.nodes:
                 if node.wanted and node.process is not None and not node.running:
@@ -43,22 +43,22 @@ class Keeper:
         words = node.process.errors.strip().rpartition("\n")[2].partition("error: ")[2]
         self.ends.append(End(node.name, code, words))
         if code not in {1, 2} or "Next step: " not in words:
-            self.wrong.append(f"{node.name} ended with {code}, and does not say what to do: {words!r}")
+            self.wrong.append(f"{node.name} exited with code {code} without recovery instructions: {words!r}")
             return
         if [each.words for each in self.ends if each.node == node.name][-TRIES:] == [words] * TRIES:
             if "empty the directory" not in words:
-                self.wrong.append(f"{node.name} does not start, and what it says does not help: {words!r}")
+                self.wrong.append(f"{node.name} keeps exiting and does not advise wiping it: {words!r}")
                 return
             members.wipe(node)
             self.emptied.append(node.name)
         node.launch()
 
     def told(self, node: Node, since: int) -> str:
-        """What became of a node since so many ends, in a word."""
+        """Describe how a node recovered, counting only the exits from index ``since`` on."""
         if node.name in self.emptied:
             self.emptied.remove(node.name)
-            return "emptied as it said"
+            return "wiped as instructed"
         ended = sum(each.node == node.name for each in self.ends[since:])
         damaged = sorted(node.data.glob("damaged-*"))
-        what = "repaired" if damaged else "sound"
-        return f"{what} after {ended} ends" if ended else what
+        what = "repaired" if damaged else "intact"
+        return f"{what} after {ended} exits" if ended else what

@@ -1,4 +1,4 @@
-"""Faults while the node runs: calls that fail or take long, and a second process."""
+"""Faults in a running node: failed or slow system calls, and a second process on the data directory."""
 
 import asyncio
 import errno
@@ -9,18 +9,18 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from tests.robustness.disk_faults.life import NEVER, ContradictionError, FaultServer, Life
+from tests.robustness.disk_faults.harness import NEVER, ContradictionError, FaultServer, Life
 from tests.robustness.power_loss.shim import ANY, Kind, Rule
 from tests.support.server_process import Server
 
 ENDED = (
-    "exit 1; names the file or call and the next step; what was in flight unanswered; everything acknowledged is there"
+    "exit 1; names the file or call and the next step; no response to in-flight requests; no acknowledged write lost"
 )
-CAME_UP = "started in spite of it; everything acknowledged is there"
-WENT_ON = "a rewrite of files that lacked room is tried again later; everything acknowledged is there"
-NOT_STARTED = "start refused, exit 1; the next start has everything acknowledged"
-STALLED = "429 while it lasts, the event loop never late by 0.5 s; everything acknowledged is there"
-LOCKED = "exit 2, names the holder; the first goes on"
+CAME_UP = "started despite the error; no acknowledged write lost"
+WENT_ON = "compaction ran out of disk space and is retried later; no acknowledged write lost"
+NOT_STARTED = "failed to start, exit 1; no acknowledged write lost after the next start"
+STALLED = "429 during the stall; event loop lag below 0.5 s; no acknowledged write lost"
+LOCKED = "exit 2, names the lock holder; the first process is unaffected"
 
 CALLS: Final = {
     "WAL": ("data/db/*.log", 300),
@@ -28,13 +28,13 @@ CALLS: Final = {
     "MANIFEST": ("data/db/MANIFEST-*", 8),
     "synced-batch": ("data/synced-batch", 3),
 }
-"""Name → pattern, and up to how many of the calls pass before one fails."""
+"""For each file kind, its path pattern and the maximum number of calls that succeed before one fails."""
 MANY: Final = 1500
-"""Answers in which a call on a table file surely came."""
+"""Number of responses after which an SST file has certainly been written."""
 
 
 def failing(folder: Path, seed: str, file: str, kind: Kind) -> str:
-    """One sync, or one write, fails at a random moment: the node ends, and nobody is told what is not known."""
+    """Fail one random fsync or write. The node must exit without responding to requests whose outcome is unknown."""
     server = FaultServer(folder, flush_bytes=64 << 10)
     life = Life(server, server.data, seed)
     pattern, most = CALLS[file]
@@ -44,7 +44,7 @@ def failing(folder: Path, seed: str, file: str, kind: Kind) -> str:
         life.load(life.chance.randint(10, 100))
         rule = server.shim.rule(Rule({kind}, pattern, error=error, skip=life.chance.randint(0, most), times=1))
         begun = len(life.history.ops)
-        # Until it ends by itself. It goes on when only a rewrite lacked room.
+        # Run until the node exits. It keeps running only if the error was ENOSPC during a compaction.
         may_go_on = file == "SST" and error == errno.ENOSPC
         life.load(MANY if may_go_on else NEVER)
         hit = server.shim.counts(rule)[1]
@@ -58,12 +58,12 @@ def failing(folder: Path, seed: str, file: str, kind: Kind) -> str:
             return WENT_ON
         words = life.last_words()
         if not hit:
-            raise ContradictionError(f"it ended before any call failed: {words}")
+            raise ContradictionError(f"node exited before the fault was injected: {words}")
         if not fnmatch.filter(re.findall(r"/[\w.-]+(?=[:' ])", words), f"/{pattern.rpartition('/')[2]}"):
-            raise ContradictionError(f"it does not name the file: {words}")
+            raise ContradictionError(f"error does not name the file: {words}")
         told = {op.status for op in life.history.ops[begun:] if op.outcome == "unknown" and op.status}
         if told:
-            raise ContradictionError(f"what was in flight was answered: {told}")
+            raise ContradictionError(f"in-flight requests got responses: {told}")
         life.begin()
         life.go_on()
     finally:
@@ -72,7 +72,7 @@ def failing(folder: Path, seed: str, file: str, kind: Kind) -> str:
 
 
 def failing_start(folder: Path, seed: str) -> str:
-    """Any one call of a start fails."""
+    """Fail one random system call during startup."""
     server = FaultServer(folder, flush_bytes=64 << 10)
     life = Life(server, server.data, seed)
     try:
@@ -82,7 +82,7 @@ def failing_start(folder: Path, seed: str) -> str:
         server.shim.rule(Rule(ANY, "data/*", error=error, skip=life.chance.randint(0, 60), times=1))
         refused = life.launch()
         if refused and str(server.shim.root) not in refused:
-            raise ContradictionError(f"it does not name the file: {refused}")
+            raise ContradictionError(f"error does not name the file: {refused}")
         server.shim.clear()
         if refused:
             life.begin()
@@ -99,7 +99,7 @@ def failing_start(folder: Path, seed: str) -> str:
 
 
 def stall(folder: Path, seed: str) -> str:
-    """Table files are written slower than the load comes in: admission closes, the loop turns."""
+    """Slow down SST writes until RocksDB stalls. The node must reject writes without blocking its event loop."""
     server = FaultServer(folder, flush_bytes=16 << 10)
     life = Life(server, server.data, seed)
     try:
@@ -119,18 +119,18 @@ def stall(folder: Path, seed: str) -> str:
 
 
 async def _probe(server: Server, life: Life, begun: int) -> None:
-    """Until fifty operations were refused for the stall: the ops listener answers, and the loop is never late."""
+    """Poll the metrics until 50 operations have been rejected, then check the event loop lag."""
     refused = 0
     while refused < 50:
         await asyncio.sleep(0.05)
         if not life._running():
-            raise ContradictionError(f"it ended in a stall: {life.last_words()}")
+            raise ContradictionError(f"node exited during the write stall: {life.last_words()}")
         shown = await asyncio.to_thread(_metrics, server)
         refused = sum(op.status in (429, 503) for op in life.history.ops[begun:])
     late = re.findall(r'event_loop_lag_seconds_bucket\{le="([^"]+)"\} ([0-9.]+)', shown)
     counts = Counter({bound: float(count) for bound, count in late})
-    if counts["+Inf"] - counts["0.5"] > 1:  # Once the machine itself may have stood still.
-        raise ContradictionError(f"the event loop was late: {late}")
+    if counts["+Inf"] - counts["0.5"] > 1:  # Allow one outlier, because the host itself may have stalled.
+        raise ContradictionError(f"event loop lag exceeded 0.5 s: {late}")
 
 
 def _metrics(server: Server) -> str:
@@ -139,7 +139,7 @@ def _metrics(server: Server) -> str:
 
 
 def second_process(folder: Path, seed: str) -> str:
-    """Another node is started on the same directory, at a random moment."""
+    """Start a second node on the same data directory at a random moment."""
     first = FaultServer(folder, flush_bytes=64 << 10)
     life = Life(first, first.data, seed)
     second = FaultServer(folder / "second")
@@ -152,12 +152,12 @@ def second_process(folder: Path, seed: str) -> str:
             process = await asyncio.to_thread(second.launch)
             code = await asyncio.to_thread(process.wait)
             if code != 2 or f"is in use by another process (pid {life.process.pid})" not in process.errors:
-                raise ContradictionError(f"the second ended with {code}: {process.errors[-1000:]}")
+                raise ContradictionError(f"second process exited with code {code}: {process.errors[-1000:]}")
             await asyncio.sleep(life.chance.uniform(0.0, 0.3))
 
         life.load(NEVER, None, start_second)
         if not life._running():
-            raise ContradictionError(f"the first ended: {life.last_words()}")
+            raise ContradictionError(f"first process exited: {life.last_words()}")
         life.go_on()
     finally:
         if second.process is not None and second.process.running:

@@ -1,4 +1,4 @@
-"""What the load is doing: acknowledgements as they come, and what an injection did to them."""
+"""Monitoring of the workload: acknowledgement rates, and the outage that each fault causes."""
 
 import asyncio
 import collections
@@ -12,42 +12,42 @@ from tests.support.history.records import Recorder
 
 @dataclasses.dataclass(slots=True)
 class Injection:
-    """One fault, and what it did."""
+    """One injected fault and its measured effect."""
 
     kind: str
     targets: tuple[str, ...]
     at: float
-    """Seconds, as in the history."""
+    """Injection time in seconds, on the clock of the history."""
     wall: str
-    """The same for people who compare it with the nodes' logs (UTC)."""
+    """Injection time in UTC, for comparison with the nodes' logs."""
     in_flight: int
-    """Requests of writers at that moment."""
+    """Number of write requests in flight at injection time."""
     rate: float
-    """Acknowledged appends a second before it."""
+    """Acknowledged appends per second before the fault."""
     since: float
-    """From when pauses count: after a power cut, that is when the power is back."""
+    """Time from which the outage is measured. After a power cut, this is when the power returns."""
     rate_meanwhile: float = 0.0
-    """Acknowledged appends a second from the fault until all is calm again, pauses included."""
+    """Acknowledged appends per second from the fault until recovery, including the outage."""
     writable_ms: float | None = None
-    """From then until the first acknowledgement of an append that was sent later."""
+    """Time from ``since`` until the first acknowledgement of an append that was sent after it."""
     gap_ms: float = 0.0
-    """The longest time without any acknowledgement from here on."""
+    """Longest interval without an acknowledgement after the fault."""
     slowest_ms: float = 0.0
-    """The longest time that an append that was acknowledged took."""
+    """Highest latency of an acknowledged append."""
     changes: int = 0
-    """Changes of leader that it brought."""
+    """Number of leader changes that the fault caused."""
     note: str = ""
 
     @property
     def pause_ms(self) -> float:
-        """How long no append was taken: what came later than the fault itself counts, too."""
+        """The longest time in which no append was acknowledged, including outages that began after the injection."""
         return max(self.writable_ms or 0.0, self.gap_ms)
 
 
 class Pulse:
-    """Counts of one run, and its history.
+    """The counters and the history of one run.
 
-    ``failed``: attempts that were not acknowledged, by what became of them.
+    ``failed`` counts unacknowledged attempts by failure reason.
     """
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class Pulse:
         self.in_flight = 0
         self.failed: collections.Counter[str] = collections.Counter()
         self.breaks: list[tuple[float, str, str]] = []
-        """When a live read at which node ended without its proper end, and how."""
+        """Live reads that were disconnected, as (time, node, reason)."""
         self.injections: list[Injection] = []
         self._began = time.monotonic()
         self._last = self._since = 0.0
@@ -67,11 +67,11 @@ class Pulse:
         self._writable: asyncio.Future[None] | None = None
 
     def now(self) -> float:
-        """Seconds since the run began: the one clock of its history."""
+        """Return the seconds since the start of the run. All timestamps in the history use this clock."""
         return self.recorder.now(time.monotonic() - self._began)
 
     def ack(self, sent: float) -> None:
-        """An append that was first sent at that time is acknowledged."""
+        """Record the acknowledgement of an append that was first sent at time ``sent``."""
         now = self.now()
         self.acked += 1
         self._gap = max(self._gap, now - self._last)
@@ -88,11 +88,11 @@ class Pulse:
                 future.set_result(None)
 
     def broke(self, node: str, how: str) -> None:
-        """A live read at this node was cut off."""
+        """Record that a live read on ``node`` was disconnected."""
         self.breaks.append((self.now(), node, how))
 
     def inject(self, kind: str, targets: Iterable[str]) -> Injection:
-        """Note that a fault comes now."""
+        """Record the start of a fault."""
         now = self.now()
         wall = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds")
         self._watched = Injection(kind, tuple(targets), now, wall, self.in_flight, self.rate, now)
@@ -104,13 +104,13 @@ class Pulse:
         return self._watched
 
     def begin_again(self) -> None:
-        """What the fault does to appends counts from now on."""
+        """Measure the outage of the current fault from now on."""
         assert self._watched is not None
         self._watched.since = self._last = self.now()
         self._gap = self._slowest = 0.0
 
     async def writable(self, limit: float) -> bool:
-        """Wait until an append that was sent after the fault is acknowledged; False when that takes too long."""
+        """Wait until an append that was sent after the fault is acknowledged. Return False on timeout."""
         assert self._writable is not None
         try:
             await asyncio.wait_for(asyncio.shield(self._writable), limit)
@@ -119,20 +119,20 @@ class Pulse:
         return True
 
     async def more(self, count: int, limit: float = 60.0) -> None:
-        """Wait for so many more acknowledgements."""
+        """Wait for ``count`` more acknowledgements."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append((self.acked + count, future))
-        self._waiting.sort(key=lambda each: each[0])
+        self._waiting.sort(key=lambda waiter: waiter[0])
         try:
             await asyncio.wait_for(future, limit)
         except TimeoutError:
-            raise AssertionError(f"no {count} appends were acknowledged within {limit:g} s") from None
+            raise AssertionError(f"fewer than {count} appends were acknowledged within {limit:g} s") from None
 
     def settle(self) -> None:
-        """The fault is over, and its effects, too."""
+        """Finish measuring the current fault."""
         now = self.now()
         if self._watched is not None:
-            # A pause that lasts counts, whether it has ended or not.
+            # Include an outage that is still in progress.
             self._watched.gap_ms = max(self._gap, now - self._last) * 1000
             self._watched.slowest_ms = self._slowest * 1000
             self._watched.rate_meanwhile = (self.acked - self._acked_at_fault) / (now - self._watched.at)
@@ -140,9 +140,9 @@ class Pulse:
 
     @property
     def rate(self) -> float:
-        """Acknowledged appends a second, since ``measure``."""
+        """Acknowledged appends per second since the last call of ``measure``."""
         return (self.acked - self._acked_before) / max(1e-6, self.now() - self._since)
 
     def measure(self) -> None:
-        """The rate counts from now on."""
+        """Start a new window for ``rate``."""
         self._since, self._acked_before = self.now(), self.acked

@@ -1,4 +1,4 @@
-"""Damage to files of a node that was killed: what was synced is there or the node refuses, and says which file."""
+"""Corruption of a killed node's files. The node must keep all synced data, or exit and name the corrupt file."""
 
 import asyncio
 import itertools
@@ -9,43 +9,43 @@ from pathlib import Path
 from typing import Final
 
 from tests.robustness.crash.wire import BrokenError
-from tests.robustness.disk_faults.life import NEVER, ContradictionError, FaultServer, Life, mentions
+from tests.robustness.disk_faults.harness import NEVER, ContradictionError, FaultServer, Life, mentions
 from tests.robustness.power_loss.journal import Model, Snapshot, settle
 from tests.robustness.power_loss.shim import Kind, Rule
 
 PAGE: Final = 4096
 
-INTACT = "opened; everything acknowledged is there"
-CUT = "opened; only unsynced bytes gone; later appends read back"
-REFUSED = "refused, exit 1; names the file and the next step"
-TOLD = "opened; exit 1 where the damage is met; names the file and the next step"
+INTACT = "opened; no acknowledged write lost"
+CUT = "opened; only unsynced bytes lost; later appends are readable"
+REFUSED = "failed to open, exit 1; names the file and the next step"
+TOLD = "opened; exit 1 on reading the corrupt data; names the file and the next step"
 
 Damage = Callable[[bytearray, int, random.Random], None]
-"""Changes the content of a file behind the byte that is given."""
+"""A function that corrupts a file's content from the given byte offset on."""
 
 
-# ------------------------------------------------------------------------------------------ bytes that were not synced
+# ------------------------------------------------------------------------------------------------------- unsynced data
 
 
 def torn(content: bytearray, start: int, chance: random.Random) -> None:
-    """The file ends somewhere in them."""
+    """Truncate the file somewhere in the unsynced data."""
     del content[chance.randint(start, len(content) - 1) :]
 
 
 def zeros(content: bytearray, start: int, chance: random.Random) -> None:
-    """Pages that were never written back; those behind them may have been."""
+    """Zero random pages, as if they had never been written back. Later pages may be intact."""
     for first, last in _some(_pages(content, start), chance):
         content[first:last] = bytes(last - first)
 
 
 def garbage(content: bytearray, start: int, chance: random.Random) -> None:
-    """Pages that hold what another file left there."""
+    """Fill random pages with random bytes, as if they held stale data of another file."""
     for first, last in _some(_pages(content, start), chance):
         content[first:last] = chance.randbytes(last - first)
 
 
 def reordered(content: bytearray, start: int, chance: random.Random) -> None:
-    """Pages in each other's places; with only one, its two halves."""
+    """Shuffle the pages. If there is only one, swap its halves."""
     pages = _pages(content, start)
     if len(pages) == 1:
         first, last = pages[0]
@@ -62,7 +62,7 @@ def reordered(content: bytearray, start: int, chance: random.Random) -> None:
 
 
 def _pages(content: bytearray, start: int) -> list[tuple[int, int]]:
-    """The pages from ``start`` on; of the first only what is behind it."""
+    """Return the byte ranges of the pages from ``start`` on. The first range may be a partial page."""
     edges = [start, *range((start // PAGE + 1) * PAGE, len(content), PAGE), len(content)]
     return list(itertools.pairwise(edges))
 
@@ -72,7 +72,7 @@ def _some(pages: list[tuple[int, int]], chance: random.Random) -> list[tuple[int
 
 
 def unsynced(folder: Path, seed: str, damage: Damage) -> str:
-    """Kill in the middle of a sync, damage what it had not made durable, and start again."""
+    """Kill the node during an fsync, corrupt the unsynced tail of the WAL, and restart it."""
     server = FaultServer(folder, journal=True, flush_bytes=2 << 20)
     life = Life(server, server.data, seed)
     before = Snapshot.take(server.shim.root)
@@ -96,26 +96,26 @@ def unsynced(folder: Path, seed: str, damage: Damage) -> str:
 
 
 def _newest_wal(server: FaultServer, before: Snapshot) -> tuple[Path, int]:
-    """The newest write-ahead log file, and how many bytes of it were synced, as the journal has it."""
+    """Return the newest WAL file and the number of its bytes that were synced according to the journal."""
     shim = server.shim
     assert shim.journal is not None
     settle(shim.journal, shim.root)
     model = Model(before, shim.journal, shim.root, shim.graveyard)
-    wal = max((server.data / "db").glob("*.log"), key=lambda each: int(each.stem))
+    wal = max((server.data / "db").glob("*.log"), key=lambda path: int(path.stem))
     file = model.files[wal.stat().st_ino]
     return wal, max((change.after for change in file.changes if change.synced), default=0)
 
 
 def _forget_journal(server: FaultServer) -> None:
-    """From here on nobody asks what was synced."""
+    """Stop journaling for later starts, which do not need it."""
     server.shim.journal = None
 
 
-# ------------------------------------------------------------------------------------------------- bytes that were
+# --------------------------------------------------------------------------------------------------------- synced data
 
 
 def older_wal(folder: Path, seed: str) -> str:
-    """Two write-ahead log files are live, because the table files of the first are slow; the first is cut."""
+    """Delay a memtable flush so that two WAL files are live, then kill the node and truncate the older one."""
     server = FaultServer(folder, flush_bytes=256 << 10)
     life = Life(server, server.data, seed)
     try:
@@ -123,7 +123,7 @@ def older_wal(folder: Path, seed: str) -> str:
         slow = server.shim.rule(Rule({Kind.SYNC}, "data/db/*.sst", delay_ms=20_000, skip=life.chance.randint(0, 9)))
 
         async def moment() -> None:
-            """Kill when a flush hangs, and the log begun behind it has something."""
+            """Kill the node once a flush hangs and the next WAL has data."""
             while True:
                 await asyncio.sleep(0.01)
                 if server.shim.counts(slow)[1] and len(_live(server)) > 1:
@@ -146,20 +146,20 @@ def _live(server: FaultServer) -> list[Path]:
 
 
 def flipped(folder: Path, seed: str, pattern: str) -> str:
-    """One bit of one file, chosen by chance, is another one at the next start; all of it was synced."""
+    """Flip one random bit in a random file that matches ``pattern``, and restart. All data had been synced."""
     server = FaultServer(folder, flush_bytes=64 << 10)
     life = Life(server, server.data, seed)
     try:
         life.begin()
         life.load(life.chance.randint(200, 800))
-        if life.chance.random() < 0.5:  # so that there is a table file made by a recovery, and an idle log
+        if life.chance.random() < 0.5:  # Also cover an SST file written by recovery, and an idle WAL.
             server.kill()
             life.begin()
             life.load(life.chance.randint(20, 200))
         server.kill()
         files = [each for each in sorted(server.data.glob(pattern)) if each.stat().st_size]
         if not files:
-            raise ContradictionError(f"the load made no {pattern}")
+            raise ContradictionError(f"the load created no file that matches {pattern}")
         path = life.chance.choice(files)
         content = bytearray(path.read_bytes())
         at = life.chance.randrange(len(content))
@@ -171,18 +171,18 @@ def flipped(folder: Path, seed: str, pattern: str) -> str:
 
 
 def _refused_or_intact(life: Life, name: str) -> str:
-    """The only two lawful answers, at open or when the damage is met."""
+    """Start the node and require a valid outcome: it exits and names the corrupt file, or its data is intact."""
     before = _contents(life.data)
     words = life.launch()
     if words:
         mentions(words, name)
-        if "Nothing was changed" not in words:  # it was opened, and the damage met by what every start reads
+        if "Nothing was changed" not in words:  # The store opened, and a read during startup hit the corruption.
             return TOLD
         if _contents(life.data) != before:
-            raise ContradictionError(f"it refused, and changed the directory: {words}")
+            raise ContradictionError(f"failed start modified the data directory: {words}")
         again = life.launch()
         if again != words:
-            raise ContradictionError(f"it said {words!r}, and then {again!r}")
+            raise ContradictionError(f"error changed between starts: {words!r}, then {again!r}")
         return REFUSED
     if life.check_until_it_ends() and life._running():
         if life.report.wrong:
@@ -192,7 +192,8 @@ def _refused_or_intact(life: Life, name: str) -> str:
         except (ContradictionError, BrokenError) as error:
             if life.report.wrong or (life._running() and not isinstance(error, BrokenError)):
                 raise
-            mentions(life.last_words(), name)  # met by a rewrite of files under the last load, and again at the start
+            # A compaction during the last load hit the corruption, and so did the restart.
+            mentions(life.last_words(), name)
             return TOLD
         return INTACT
     mentions(life.last_words(), name)
@@ -202,7 +203,7 @@ def _refused_or_intact(life: Life, name: str) -> str:
 
 
 def _contents(data: Path) -> dict[str, bytes]:
-    """Every file that is data; not RocksDB's diary, nor what is held or written by opening."""
+    """Return the content of every data file, excluding RocksDB's info log and the files that opening rewrites."""
     skipped = ("LOG", "LOCK", "rocksdict-config", "lock")
     found = {}
     for folder, _, names in os.walk(data):

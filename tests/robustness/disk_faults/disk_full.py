@@ -1,4 +1,4 @@
-"""A disk that runs full: a small file system of its own (tmpfs, which takes root to mount)."""
+"""Full-disk faults on a small tmpfs. Mounting it requires root."""
 
 import asyncio
 import contextlib
@@ -12,22 +12,22 @@ from pathlib import Path
 
 from tests.robustness.crash.wire import Answer, Connection
 from tests.robustness.crash.workload import PREFIX, category
-from tests.robustness.disk_faults.life import NEVER, ContradictionError, Life, SmallDiskServer
+from tests.robustness.disk_faults.harness import NEVER, ContradictionError, Life, SmallDiskServer
 
-OWN = "507 with Retry-After before RocksDB fails; reads, deletes, closes go on; appends work again without a restart"
-OTHERS = "exit 1, says so; opens with its ballast, reads and deletes; 507 until there is room, then appends, no restart"
-ELSEWHERE = "the same, but deleting streams was not enough: appends again once the others gave room back, no restart"
+OWN = "507 with Retry-After before RocksDB fails; reads, deletes and closes work; appends resume without a restart"
+OTHERS = "exit 1 with the cause; restarts using its ballast; reads and deletes work; 507 until space is freed"
+ELSEWHERE = "exit 1 with the cause; restarts using its ballast; 507 until the external file is deleted"
 
 DISK_MIB = 160
 FILLER = 200_000
 LARGE = 16_000_000
-"""Bytes of one append of those that fill the disk, at least and at most."""
+"""Largest append, in bytes, that is used to fill the disk. ``FILLER`` is the smallest."""
 WAIT = 60.0
 
 
 @contextlib.contextmanager
 def small_disk(folder: Path, mib: int = DISK_MIB) -> Iterator[Path]:
-    """A file system of its own at ``folder/disk``."""
+    """Mount a tmpfs of ``mib`` MiB at ``folder/disk``."""
     place = folder / "disk"
     place.mkdir(parents=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={mib}m", "durable-streams-test", place], check=True)
@@ -41,7 +41,7 @@ def small_disk(folder: Path, mib: int = DISK_MIB) -> Iterator[Path]:
 
 
 def by_itself(folder: Path, seed: str) -> str:
-    """It is filled through the node; then streams are deleted; at last the node is killed."""
+    """Fill the disk with appends, free space by deleting streams, and finally kill and restart the node."""
     with small_disk(folder) as disk:
         server = SmallDiskServer(disk)
         life = Life(server, disk / "data", seed)
@@ -55,7 +55,7 @@ def by_itself(folder: Path, seed: str) -> str:
             if not asyncio.run(_room_again(life)):
                 place = os.statvfs(life.data)
                 free = place.f_bavail * place.f_frsize >> 20
-                raise ContradictionError(f"no appends {WAIT:g} s after the deletion; {free} MiB are free")
+                raise ContradictionError(f"appends still fail {WAIT:g} s after the deletion; {free} MiB are free")
             life.load(life.chance.randint(20, 100), server.kill)
             life.begin()
             life.go_on()
@@ -65,14 +65,15 @@ def by_itself(folder: Path, seed: str) -> str:
 
 
 def by_others(folder: Path, seed: str) -> str:
-    """At a random moment of the load, something else takes all the room that there is, and keeps it."""
+    """Consume all free disk space from outside the node at a random moment under load."""
     with small_disk(folder) as disk:
         server = SmallDiskServer(disk)
         life = Life(server, disk / "data", seed)
         try:
             life.begin()
             fillers = asyncio.run(_fill(life, life.chance.randint(30, 45)))
-            life.load(life.chance.randint(40, 120))  # on a slow machine the disk may be full before the next one acts
+            # Do this first: on a slow machine, the disk may fill up before the next load makes progress.
+            life.load(life.chance.randint(40, 120))
 
             async def take_all() -> None:
                 await asyncio.sleep(life.chance.uniform(0.0, 0.7))
@@ -82,7 +83,7 @@ def by_others(folder: Path, seed: str) -> str:
             life.load(NEVER, None, take_all)
             words = life.last_words()
             if "The disk is full" not in words:
-                raise ContradictionError(f"it ended, and did not say why: {words}")
+                raise ContradictionError(f"exit message does not mention the full disk: {words}")
             _hog(disk)
             life.begin()
             life.check(send_again=False)
@@ -91,9 +92,9 @@ def by_others(folder: Path, seed: str) -> str:
             answer = OTHERS
             if not asyncio.run(_room_again(life)):
                 answer = ELSEWHERE
-            (disk / "hog").unlink()  # also so that the check can send its batches again
+            (disk / "hog").unlink()  # The final check also needs space to retry its batches.
             if not asyncio.run(_room_again(life)):
-                raise ContradictionError(f"no appends {WAIT:g} s after there was room")
+                raise ContradictionError(f"appends still fail {WAIT:g} s after space was freed")
             life.load(life.chance.randint(20, 100), server.kill)
             life.begin()
             life.go_on()
@@ -103,7 +104,7 @@ def by_others(folder: Path, seed: str) -> str:
 
 
 def _hog(disk: Path) -> None:
-    """Write until nothing more fits."""
+    """Write to a file until the disk is full."""
     with (disk / "hog").open("ab", buffering=0) as file:
         for size in (1 << 20, 1 << 12):
             with contextlib.suppress(OSError):
@@ -112,7 +113,7 @@ def _hog(disk: Path) -> None:
 
 
 async def _fill(life: Life, most: int, size: int = FILLER) -> list[str]:
-    """So many MiB, or until the disk is full for appends of ``size``; the streams that were made for it."""
+    """Append ``most`` MiB in requests of ``size`` bytes, or until the disk is full. Return the created streams."""
     connection, made = Connection(*life._address), list[str]()
     chance = random.Random(life.seed)
     kind = {"content-type": "application/octet-stream"}
@@ -134,7 +135,7 @@ async def _fill(life: Life, most: int, size: int = FILLER) -> list[str]:
                     _says_why(answer)
                     return made
                 if answer.status != 204:
-                    raise ContradictionError(f"an append was answered {answer.status}: {answer.body[:300]!r}")
+                    raise ContradictionError(f"append returned {answer.status}: {answer.body[:300]!r}")
         return made
     finally:
         connection.close()
@@ -142,24 +143,24 @@ async def _fill(life: Life, most: int, size: int = FILLER) -> list[str]:
 
 def _says_why(answer: Answer) -> None:
     if answer.code != "storage_full" or "retry-after" not in answer.headers or b"nothing was stored" not in answer.body:
-        raise ContradictionError(f"507 without its reason: {answer.headers} {answer.body!r}")
+        raise ContradictionError(f"incomplete 507 response: {answer.headers} {answer.body!r}")
 
 
 def _full(life: Life) -> None:
-    """What grows is refused, all else is done; and the checker finds that nothing refused was stored."""
+    """Check that only writes that consume space are rejected, and that no rejected write was stored."""
     for _ in range(10):
         begun = len(life.history.ops)
         life.load(150)
         if not life._running():
-            raise ContradictionError(f"it ended on a full disk: {life.last_words()}")
+            raise ContradictionError(f"node exited on a full disk: {life.last_words()}")
         refused = [op for op in life.history.ops[begun:] if op.status == 507]
         if wrong := [op for op in refused if not op.body and op.kind != "create"]:
-            raise ContradictionError(f"{category(wrong[0])} was refused on a full disk")
+            raise ContradictionError(f"{category(wrong[0])} was rejected on a full disk")
         life.check(send_again=False)
         if refused:
             return
-        asyncio.run(_fill(life, 1000))  # what RocksDB rewrote meanwhile gave room for small ones
-    raise ContradictionError("the disk was full, and nothing was refused")
+        asyncio.run(_fill(life, 1000))  # RocksDB compaction has freed enough space for small appends.
+    raise ContradictionError("no write was rejected on a full disk")
 
 
 async def _delete(life: Life, paths: list[str]) -> None:
@@ -172,13 +173,13 @@ async def _delete(life: Life, paths: list[str]) -> None:
                     break
                 await asyncio.sleep(0.02)
             if answer.status not in {204, 404}:
-                raise ContradictionError(f"a delete on a full disk was answered {answer.status}: {answer.body!r}")
+                raise ContradictionError(f"delete on a full disk returned {answer.status}: {answer.body!r}")
     finally:
         connection.close()
 
 
 async def _room_again(life: Life) -> bool:
-    """Whether appends are taken, after a while, by the same process."""
+    """Return whether the node accepts writes again within ``WAIT`` seconds, without a restart."""
     connection = Connection(*life._address)
     path = f"{PREFIX}filler/again-{uuid.uuid4()}"
     try:
@@ -188,7 +189,7 @@ async def _room_again(life: Life) -> bool:
                 if answer.status == 201:
                     return True
                 if answer.status not in {429, 507}:
-                    raise ContradictionError(f"answered {answer.status}: {answer.body!r}")
+                    raise ContradictionError(f"create returned {answer.status}: {answer.body!r}")
                 await asyncio.sleep(0.1)
     except TimeoutError:
         return False

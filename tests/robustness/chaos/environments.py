@@ -1,4 +1,4 @@
-"""Where the nodes of a run live: as they are, each with a network of its own, a watched disk, or a clock of its own."""
+"""Environments for the nodes of a run: plain, or with a controllable network, disk, clock or build."""
 
 import asyncio
 import datetime
@@ -23,33 +23,33 @@ CLOCK: Final = Path(__file__).with_name("clock.c")
 OFFSET: Final = struct.Struct("=q")
 SHOWN_LIMIT = 20.0
 FLUSH_BYTES, KEPT_LOG_BYTES = 4 << 20, 4 << 20
-"""Smaller than they are by default, so that memtables are written out and logs are cut while faults come."""
+"""Smaller than the defaults, so that memtable flushes and log compaction overlap with faults."""
 SHORT_LOG_BYTES, PER_TICK_BYTES = 64 << 10, 256 << 10
-"""Much smaller still: a node that was away for some seconds needs a snapshot, of which 5 MiB travel in a second."""
+"""Sizes at which a node needs a snapshot after a few seconds of downtime, and snapshots are sent at 5 MiB/s."""
 
 
 class World:
-    """Nodes on the loopback interface, with the machine's disk and clock."""
+    """The default environment: nodes on the loopback interface, with the host's disk and clock."""
 
     def __init__(self, folder: Path, count: int) -> None:
         self.nodes: Sequence[Node] = [Node(folder / name, name) for name in _names(count)]
         self.spares: Sequence[Node] = ()
-        """Places of nodes that do not belong yet."""
+        """Nodes that are not initial members but can join later."""
 
     @staticmethod
     def missing() -> str:
-        """Why it cannot be had here; empty when it can."""
+        """Return the reason why this host cannot provide the environment, or an empty string if it can."""
         return ""
 
     def make(self) -> None:
-        """Before the first start."""
+        """Prepare the environment before the first node starts."""
 
     def remove(self) -> None:
-        """After the last end."""
+        """Clean up after the last node has stopped."""
 
 
 class Changing(World):
-    """Nodes with short logs and slow snapshots, so that each that comes gets one; and a place for one more."""
+    """Nodes with short logs and slow snapshots, so that every joining node needs a snapshot. Includes one spare."""
 
     def __init__(self, folder: Path, count: int) -> None:
         names = _names(count + 1)
@@ -58,7 +58,7 @@ class Changing(World):
         self._made = len(names) - 1
         for node in every:
             node.module = (
-                "tests.robustness.chaos.small",
+                "tests.robustness.chaos.scaled_node",
                 str(FLUSH_BYTES // 4),
                 str(SHORT_LOG_BYTES),
                 str(PER_TICK_BYTES),
@@ -66,13 +66,13 @@ class Changing(World):
             node.extra = {"PYTHONPATH": f"{node.environment()['PYTHONPATH']}:{ROOT}"}
 
     def new_name(self) -> str:
-        """One that no node has had."""
+        """Return a node name that has never been used."""
         self._made += 1
         return f"n{self._made}"
 
 
 class Growing(Changing):
-    """One node, and places for so many that all are ``count``."""
+    """A single-node cluster with enough spares to grow to ``count`` nodes."""
 
     def __init__(self, folder: Path, count: int) -> None:
         super().__init__(folder, count - 1)
@@ -83,7 +83,7 @@ class Growing(Changing):
 
 
 class Networks(World):
-    """Each node in a network namespace of its own."""
+    """Nodes in separate network namespaces."""
 
     def __init__(self, folder: Path, count: int) -> None:
         super().__init__(folder, count)
@@ -120,13 +120,13 @@ class Builds(World):
         core.write_text(source.replace(definition, f"\nFEATURE_LEVEL = {FEATURE_LEVEL + 1}\n"))
 
     def due(self, chance: random.Random) -> Node:
-        """The next one to get the other build: all get the newer one in turn, and then the older one again."""
+        """Return the next node to switch builds. All nodes are upgraded one at a time, and then downgraded."""
         if len(self._newer) == (len(self.nodes) if self._up else 0):
             self._up = not self._up
         return chance.choice([node for node in self.nodes if (node in self._newer) is not self._up])
 
     def change(self, node: Node) -> str:
-        """It starts with the other one; which that is."""
+        """Switch a node to the other build for its next start, and return "newer" or "older"."""
         newer = node not in self._newer
         self._newer.append(node) if newer else self._newer.remove(node)
         node.extra = {}
@@ -136,8 +136,7 @@ class Builds(World):
 
 
 class Disks(World):
-    """The shim of ``tests/robustness/power_loss`` between each node and its disk; with a journal, the power can be
-    cut."""
+    """Nodes whose file I/O passes through the shim of ``tests/robustness/power_loss``."""
 
     journal = False
 
@@ -168,14 +167,14 @@ class Disks(World):
 
 
 class Power(Disks):
-    """Disks that can lose what was not synced."""
+    """Nodes whose disks keep a journal, so that a power cut can drop unsynced data."""
 
     journal = True
 
     def cut(self, chance: random.Random) -> Loss:
-        """Make each disk what a power cut leaves of it; no node may be running.
+        """Simulate a power cut on every disk. No node may be running.
 
-        Now and then nothing is left of what was not synced: what was acknowledged too soon is on no disk then.
+        Half of the cuts drop all unsynced data, so that a prematurely acknowledged write survives on no disk.
         """
         loss, weights = Loss(), chance.choice([LAWFUL, NOTHING])
         for disk in self.disks:
@@ -184,7 +183,7 @@ class Power(Disks):
 
 
 class Clocks(World):
-    """Each node's wall clock is off by what a file says (``clock.c``); the steady clocks are the machine's."""
+    """Nodes whose wall clocks are shifted by an offset in a file (``clock.c``). Monotonic clocks are unchanged."""
 
     def __init__(self, folder: Path, count: int) -> None:
         super().__init__(folder, count)
@@ -204,11 +203,11 @@ class Clocks(World):
             node.extra = {"LD_PRELOAD": str(library), "CLOCK_FILE": str(path)}
 
     def set_clock(self, node: Node, offset_s: int) -> None:
-        """Seconds a node's wall clock is ahead from now on."""
+        """Set a node's wall clock ``offset_s`` seconds ahead of the host's."""
         self._offsets[node.name][:] = OFFSET.pack(offset_s)
 
     async def shown(self, node: Node, offset_s: int) -> None:
-        """Return once the node was seen to have the new time: its date is made once a second."""
+        """Wait until the node's ``Date`` header, which is updated once per second, reflects the offset."""
         connection = Connection(node.host, node.ports["ops"])
         async with asyncio.timeout(SHOWN_LIMIT):
             while True:

@@ -1,4 +1,4 @@
-"""An attack: rounds on one data directory, then on the next, and the figures of all."""
+"""The power loss runner: it runs rounds on a series of data directories and aggregates the statistics."""
 
 import collections
 import dataclasses
@@ -12,12 +12,12 @@ from tests.robustness.power_loss.rounds import PowerRounds, PowerServer
 from tests.support.server_process import ROOT
 
 LONGEST_LIFE = 8
-"""Rounds on one data directory before the next begins: what only a new directory can lose is tried again and again."""
+"""Maximum number of rounds per data directory. Some bugs affect only new directories, so they are created often."""
 
 
 @dataclasses.dataclass(slots=True)
 class Figures:
-    """Sums over all lives."""
+    """Totals over all data directories."""
 
     rounds: int = 0
     lives: int = 0
@@ -38,14 +38,14 @@ class Figures:
         return "\n".join(
             [
                 f"{self.rounds} rounds on {self.lives} data directories: {self.cuts} power cuts, {self.probes} other "
-                f"outcomes opened ({self.suspicious} moments were suspicious), {self.restarts} starts, "
+                f"outcomes opened ({self.suspicious} suspicious crash points), {self.restarts} starts, "
                 f"{self.streams} streams checked",
                 f"acknowledged: {sum(self.acknowledged.values())} {dict(self.acknowledged)}",
-                f"cut off, outcome unknown: {dict(self.unknown)}",
-                f"sent again: {self.duplicates} acknowledged batches answered as duplicates, {self.sent_again} unknown",
+                f"interrupted, outcome unknown: {dict(self.unknown)}",
+                f"retried: {self.duplicates} acknowledged batches (deduplicated), {self.sent_again} unknown",
                 f"killed: {dict(self.kills)}",
                 str(self.loss),
-                f"contradictions: {len(self.wrong)}",
+                f"violations: {len(self.wrong)}",
             ]
         )
 
@@ -53,11 +53,11 @@ class Figures:
 def attack(
     rounds: int, seed: str, folder: Path, *, sources: Path = ROOT, say: Callable[[str], None] = print
 ) -> Figures:
-    """So many rounds, on one data directory after the other; ends at the first contradiction."""
+    """Run ``rounds`` rounds on a series of data directories, stopping at the first violation."""
     figures, chance = Figures(), random.Random(f"lives/{seed}")
     while figures.rounds < rounds and not figures.wrong:
         planned = min(chance.randint(1, LONGEST_LIFE), rounds - figures.rounds)
-        place = folder / f"life-{figures.lives}"
+        place = folder / f"run-{figures.lives}"
         say(f"data directory {figures.lives}")
         life = PowerRounds(PowerServer(place, sources), f"{seed}/{figures.lives}")
         report = life.run_all(planned, say)

@@ -1,9 +1,10 @@
-"""The same node with smaller sizes: ``python -m tests.robustness.chaos.small FLUSH KEPT PER_TICK serve ...``, in bytes.
+"""A node entry point with scaled-down storage and snapshot limits.
 
-FLUSH and KEPT are as in ``tests.robustness.power_loss.node``; PER_TICK is what a leader sends of snapshots in a tick of
-50 ms,
-so that one takes seconds though little was written. No setting exists for any of them, and none is wanted only for
-tests.
+Usage: ``python -m tests.robustness.chaos.scaled_node FLUSH RETAINED PER_TICK serve ...``, with all sizes in bytes.
+
+FLUSH and RETAINED are described in ``tests.robustness.power_loss.node``. PER_TICK limits the snapshot data that a
+leader sends per 50 ms tick, so that even a small snapshot takes seconds. The values are patched because they are not
+settings, and tests alone do not justify adding any.
 """
 
 import sys
@@ -18,7 +19,7 @@ from tests.robustness.power_loss.node import SmallKv
 
 
 class SmallSettings(Settings, frozen=True):
-    """What is in memory is sent without a snapshot, too."""
+    """Raft configuration with a small entry cache, because cached entries are sent without a snapshot."""
 
     cache_bytes: int = 64 * KIB
 
@@ -26,6 +27,6 @@ class SmallSettings(Settings, frozen=True):
 if __name__ == "__main__":
     SmallKv.soon, log_compaction.RETAINED_LOG_BYTES, snapshots.BYTES_PER_TICK = map(int, sys.argv[1:4])
     log_compaction.MAX_PINNED_LOG_BYTES = 16 * log_compaction.RETAINED_LOG_BYTES
-    assert open_store.RocksKv is RocksKv, "what opens stores is elsewhere now"
+    assert open_store.RocksKv is RocksKv, "open_store no longer imports the store class"
     open_store.RocksKv, core.Settings = SmallKv, SmallSettings
     sys.exit(main(sys.argv[4:]))

@@ -1,25 +1,25 @@
-"""What disks, power and clocks may do."""
+"""Host faults: slow and failing disks, power loss, and clock jumps."""
 
 import asyncio
 import errno
 import signal
 
 from tests.robustness.chaos.cluster import Node
+from tests.robustness.chaos.context import Scene
 from tests.robustness.chaos.processes import BETWEEN
-from tests.robustness.chaos.scene import Scene
 from tests.robustness.power_loss.shim import Kind, Rule
 
 DAY_S = 24 * 3600
 
 
 async def slow_sync_leader(scene: Scene) -> None:
-    """Each sync of the leader's log takes long, or hangs for so long that it gives up its lead."""
-    await _slow(scene, "slow syncs of the leader", await scene.cluster.leader())
+    """Delay every fsync of the leader's WAL. The longest delay makes the leader step down."""
+    await _slow(scene, "slow fsync on the leader", await scene.cluster.leader())
 
 
 async def slow_sync_other(scene: Scene) -> None:
-    """The same with a follower: nobody waits for it."""
-    await _slow(scene, "slow syncs of a follower", await scene.cluster.follower(scene.chance.choice))
+    """Delay every fsync of a follower's WAL. Appends must not wait for that follower."""
+    await _slow(scene, "slow fsync on a follower", await scene.cluster.follower(scene.chance.choice))
 
 
 async def _slow(scene: Scene, kind: str, node: Node) -> None:
@@ -35,13 +35,13 @@ async def _slow(scene: Scene, kind: str, node: Node) -> None:
 
 
 async def fail_sync_leader(scene: Scene) -> None:
-    """A sync of the leader's log fails: the node ends, for nobody knows what is stored."""
-    await _fail(scene, "failing sync of the leader", await scene.cluster.leader())
+    """Fail an fsync of the leader's WAL. The node must exit, because it cannot know what is durable."""
+    await _fail(scene, "failed fsync on the leader", await scene.cluster.leader())
 
 
 async def fail_sync_other(scene: Scene) -> None:
-    """The same with a follower."""
-    await _fail(scene, "failing sync of a follower", await scene.cluster.follower(scene.chance.choice))
+    """Fail an fsync of a follower's WAL."""
+    await _fail(scene, "failed fsync on a follower", await scene.cluster.follower(scene.chance.choice))
 
 
 async def _fail(scene: Scene, kind: str, node: Node) -> None:
@@ -56,15 +56,15 @@ async def _fail(scene: Scene, kind: str, node: Node) -> None:
 
 
 async def cut_power(scene: Scene) -> None:
-    """All nodes lose power at once; each disk keeps what was synced, and of the rest whatever chance wants."""
+    """Cut the power of all nodes at once. Each disk keeps its synced data and a random part of the rest."""
     nodes = scene.cluster.nodes
-    injection = scene.pulse.inject("power cut of all", [node.name for node in nodes])
+    injection = scene.pulse.inject("power cut on all nodes", [node.name for node in nodes])
     for node in nodes:
         node.signal(signal.SIGKILL)
     for node in nodes:
         await scene.ended(node, -signal.SIGKILL)
     loss = await asyncio.to_thread(scene.power.cut, scene.chance)
-    scene.pulse.begin_again()  # the power is back: nobody could do anything before
+    scene.pulse.begin_again()  # Measure the outage from the moment the power returns.
     injection.note = f"{loss.dropped} of {loss.unsynced} unsynced bytes dropped"
     await scene.cluster.restart(*nodes)
     await scene.writable(injection)
@@ -72,7 +72,7 @@ async def cut_power(scene: Scene) -> None:
 
 
 async def jump_clock(scene: Scene) -> None:
-    """The wall clocks of some nodes, or of all, jump by hours up to a month, and back."""
+    """Shift the wall clock on one or all nodes by 2 hours to 30 days, then restore it."""
     nodes = scene.cluster.nodes
     chosen = scene.chance.choice([[await scene.cluster.leader()], nodes, [scene.chance.choice(nodes)]])
     injection = scene.pulse.inject("clock jump", [node.name for node in chosen])
@@ -83,7 +83,7 @@ async def jump_clock(scene: Scene) -> None:
     for node, offset_s in zip(chosen, offsets, strict=True):
         await scene.clocks.shown(node, offset_s)
     await scene.writable(injection)
-    # More than a round of the job that ends streams: it runs once a second.
+    # Stream expiry runs once per second; let it run at least once.
     await scene.wait(2.0)
     for node in chosen:
         scene.clocks.set_clock(node, 0)

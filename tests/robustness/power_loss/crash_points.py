@@ -1,7 +1,8 @@
-"""When the power could have gone: moments of a journal, by kinds, so that rare ones are tried as often as others.
+"""Crash points: journal positions at which the power could have failed.
 
-What is durable changes when a sync ends. The last moment before that, when as much as ever hangs on it, is worth more
-than one of the thousand between. Some moments should hardly exist (``suspicious``); where they do, they are all tried.
+The points are grouped by kind, so that rare kinds are tested as often as common ones. Durability changes only when an
+fsync completes. The point just before that has the most unsynced data, so it is more valuable than the many points
+between fsyncs. Some points should almost never occur (see ``suspicious``) and get extra probes when they do.
 """
 
 import random
@@ -14,19 +15,19 @@ ENDINGS = {".log": "WAL", "synced-batch": "synced-batch", ".sst": "table"}
 
 
 def moments(model: Model) -> dict[str, list[int]]:
-    """Kind of moment → bytes of the journal, for ``Model.at``."""
+    """Return the crash points by kind, as journal positions for ``Model.at``."""
     found: defaultdict[str, list[int]] = defaultdict(list)
     done = [each for each in model.records if each.state == DONE]
     for each in done:
         found["any call"].append(each.at)
         if each.kind in SYNCS:
-            # Just before it ended, and just after.
+            # Just before and just after the fsync completed.
             found[f"sync of a {_class(each)}"] += [each.offset, each.offset + 1]
     return found
 
 
 def choose(model: Model, chance: random.Random) -> tuple[str, int]:
-    """A kind, and a moment of it."""
+    """Choose a kind at random, and then one of its crash points."""
     found = moments(model)
     kind = chance.choice(sorted(found))
     return kind, chance.choice(found[kind])
@@ -40,7 +41,7 @@ def _class(sync: Change) -> str:
 
 
 def suspicious(model: Model) -> list[int]:
-    """Moments at which two WALs in use hold bytes that are not synced, or one does while a turn is put on record."""
+    """Return the points at which two live WALs have unsynced data, or one does while synced-batch is synced."""
     files = [each for each in model.records if each.state == DONE and each.path.endswith((".log", "synced-batch"))]
     events = sorted((each.offset if each.kind is Kind.SYNC else each.at, each.at, each) for each in files)
     unsynced: defaultdict[str, set[int]] = defaultdict(set)

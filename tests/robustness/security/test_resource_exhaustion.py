@@ -1,7 +1,7 @@
-"""Five hundred readers that read nothing, a thousand half-open requests and heads of 20 MB at once, and a real node.
+"""Resource exhaustion: 500 stalled readers, 1,000 incomplete requests and 20 MB request heads at the same time.
 
-What the others wait for meanwhile is measured by ``python -m benchmarks.abuse``; here memory counts, and that every
-request of a client that behaves is answered well.
+The test checks memory use, and that every request of a well-behaved client succeeds. ``python -m benchmarks.abuse``
+measures the latency of such clients.
 """
 
 import argparse
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.nightly(part="security")
 
 READERS = 500
 MOST_MB = 64
-"""Megabytes of resident memory, or of the kernel's for TCP, that this may cost."""
+"""Maximum growth of resident memory, in megabytes. Kernel TCP buffers may use twice as much."""
 
 
 def test_an_attack_costs_little_memory_and_nobody_else_an_answer(tmp_path: Path) -> None:
@@ -29,7 +29,7 @@ def test_an_attack_costs_little_memory_and_nobody_else_an_answer(tmp_path: Path)
     assert row.attackers["hot"]["opened"] >= READERS
     assert row.refused["431"] > 0
     assert row.growth_mb < MOST_MB
-    assert row.kernel_mb < 2 * MOST_MB, "the kernel's buffers of 500 readers"
+    assert row.kernel_mb < 2 * MOST_MB, "kernel buffers of 500 readers are too large"
     assert row.attack["failed"] == {}
     assert row.attack["append"]["count"] > 0
     assert row.attack["delivery"]["count"] > 0

@@ -1,4 +1,4 @@
-"""One life of a node: a data directory of its own, load, one fault, and everything checked afterwards."""
+"""The harness for one disk fault: it runs a node on a new data directory, applies load, and checks the data."""
 
 import asyncio
 import random
@@ -15,19 +15,19 @@ from tests.robustness.power_loss.shim import Shim
 from tests.support.server_process import ROOT, NotReadyError, Process, Server
 
 END_LIMIT: Final = 40.0
-"""Seconds in which a node that failed must have ended."""
+"""Time in seconds within which a failed node must exit."""
 LOAD_LIMIT: Final = 60.0
 NEVER: Final = 1 << 60
 ENOUGH: Final = 10
-"""Fewer acknowledged operations say nothing."""
+"""Minimum number of acknowledged operations for a check to be meaningful."""
 
 
 class ContradictionError(AssertionError):
-    """What the node did or said is not what it promises."""
+    """The node violated one of its guarantees."""
 
 
 class FaultServer(PowerServer):
-    """A node below a shim, with small memtables, so that a short load makes many files."""
+    """A node that runs under the shim, with small memtables so that a short load creates many files."""
 
     def __init__(self, folder: Path, *, journal: bool = False, flush_bytes: int = 64 << 10) -> None:
         Server.__init__(self, folder)
@@ -41,14 +41,14 @@ class FaultServer(PowerServer):
 
 
 class SmallDiskServer(Server):
-    """A node on a small file system, with the ballast and the reserve that it chooses for it."""
+    """A node on a small file system, with a correspondingly small disk reserve."""
 
     def environment(self) -> dict[str, str]:
         return super().environment() | {"DURABLE_STREAMS_DISK_RESERVE": "8MiB"}
 
 
 class Life(Rounds):
-    """See the module. ``wrong`` is what was found against the node."""
+    """A crash test driver whose steps (start, load, check) are called individually by a fault injector."""
 
     def __init__(self, server: Server, data: Path, seed: str) -> None:
         super().__init__(server, seed)
@@ -65,15 +65,15 @@ class Life(Rounds):
         return self.server.process
 
     def begin(self) -> None:
-        """Start; it must come up."""
+        """Start the node and require that it becomes ready."""
         self._hear()
         try:
             self.server.start()
         except NotReadyError as error:
-            raise ContradictionError(f"does not start: {error}") from error
+            raise ContradictionError(f"node failed to start: {error}") from error
 
     def launch(self) -> str:
-        """Start and see: nothing when it is ready, or its last words when it refused, with exit code 1."""
+        """Start the node. Return an empty string if it becomes ready, or its error line if it exits with code 1."""
         self._hear()
         process = self.server.launch()
         try:
@@ -83,27 +83,32 @@ class Life(Rounds):
         return ""
 
     def last_words(self) -> str:
-        """What it said at its end, which was by itself, with exit code 1 and one readable line for whoever repairs."""
+        """Wait for the node to exit and return its error line.
+
+        Raises:
+            ContradictionError: The exit code is not 1, or stderr does not end with a single error line that has a next
+                step.
+        """
         code = self.process.wait(END_LIMIT)
         text = self._hear()
         if code != 1:
-            raise ContradictionError(f"ended with {code}: {text[-1500:]}")
+            raise ContradictionError(f"node exited with code {code}: {text[-1500:]}")
         lines = [line for line in text.splitlines() if line.startswith("durable-streams: error: ")]
         if len(lines) != 1 or text.rstrip().splitlines()[-1] != lines[0]:
-            raise ContradictionError(f"its last line is not its error: {text[-1500:]}")
+            raise ContradictionError(f"stderr does not end with a single error line: {text[-1500:]}")
         if "Next step: " not in lines[0]:
-            raise ContradictionError(f"no next step: {lines[0]}")
+            raise ContradictionError(f"error has no next step: {lines[0]}")
         return lines[0]
 
     def _hear(self) -> str:
-        """What was written to standard error since the last call."""
+        """Return the stderr output since the last call."""
         log = self.server.folder / "stderr.log"
         text = log.read_text(errors="replace")[self._said :] if log.exists() else ""
         self._said += len(text)
         return text
 
     def end(self) -> None:
-        """Leave nothing behind."""
+        """Kill the node if it is still running."""
         if self._running():
             self.server.kill()
 
@@ -115,12 +120,13 @@ class Life(Rounds):
         then: Callable[[], None] | None = None,
         meanwhile: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """Work until so many answers came or the node ended by itself.
+        """Run the workload until enough responses have arrived or the node exits.
 
         Args:
-            answers: how many; then the load ends, and what is in flight with it.
-            then: called at that moment, such as ``server.kill``; None: what is in flight is answered.
-            meanwhile: runs beside the load, which ends with it.
+            answers: Number of responses after which the workers stop.
+            then: Called when the workers are stopped, for example ``server.kill``. If None, requests in flight
+                complete.
+            meanwhile: Runs concurrently with the workload. The workers stop when it returns.
         """
         asyncio.run(self._work(answers, then, meanwhile))
 
@@ -152,25 +158,25 @@ class Life(Rounds):
             await working
         broken = [worker.broken for worker in workers if worker.broken]
         if broken and self._running():
-            await asyncio.to_thread(self.process.wait, END_LIMIT)  # it closes connections first, and ends then
+            await asyncio.to_thread(self.process.wait, END_LIMIT)  # The node closes its connections before it exits.
         self.report.wrong += [wrong for worker in workers for wrong in worker.wrong]
 
     # --------------------------------------------------------------------------------------------------------- check
 
     def check(self, *, send_again: bool = True) -> None:
-        """Read every stream, and compare with what was acknowledged, refused, and unknown.
+        """Read every stream and check it against the history.
 
-        ``send_again``: then send each producer's last batch again, as ``Rounds`` does.
+        With ``send_again``, also retry each producer's last batch, as ``Rounds`` does.
         """
         if self._acknowledged().total() < ENOUGH:
-            raise ContradictionError("hardly anything was acknowledged: nothing was tried")
+            raise ContradictionError("too few acknowledged operations for a meaningful check")
         paths = {op.path for op in self.history.ops}
         asyncio.run(self._check(paths, send_again=send_again))
         if self.report.wrong:
             raise ContradictionError("; ".join(self.report.wrong[:5]))
 
     def check_until_it_ends(self) -> bool:
-        """Read every stream; whether all could be read. What could be read must be right, even if the node ends."""
+        """Read every stream, and return whether all were readable. Data read before the node exits must be correct."""
         return asyncio.run(self._read_until_it_ends())
 
     async def _read_until_it_ends(self) -> bool:
@@ -191,7 +197,7 @@ class Life(Rounds):
         return True
 
     def go_on(self) -> None:
-        """Everything is there; what is appended now is read after the next kill."""
+        """Check the data, write more, kill and restart the node, and check again."""
         self.check()
         self.load(self.chance.randint(30, 120), self.server.kill)
         self.begin()
@@ -199,6 +205,6 @@ class Life(Rounds):
 
 
 def mentions(text: str, *names: str) -> None:
-    """The words name one of these files."""
+    """Require that ``text`` mentions at least one of the file names."""
     if not any(re.search(rf"\b{re.escape(name)}\b", text) for name in names):
-        raise ContradictionError(f"names none of {names}: {text}")
+        raise ContradictionError(f"error mentions none of {names}: {text}")

@@ -1,28 +1,28 @@
-"""One kind's run: a cluster, the load on it, and what the faults have at hand."""
+"""The context that fault injectors receive: the cluster, the workload and the environment."""
 
 import asyncio
 import dataclasses
 import random
 
 from tests.robustness.chaos.cluster import Cluster, Node
-from tests.robustness.chaos.keeper import Keeper
-from tests.robustness.chaos.load import Load
+from tests.robustness.chaos.environments import Builds, Changing, Clocks, Disks, Growing, Networks, Power, World
+from tests.robustness.chaos.monitor import Injection, Pulse
 from tests.robustness.chaos.network import Network
-from tests.robustness.chaos.pulse import Injection, Pulse
-from tests.robustness.chaos.worlds import Builds, Changing, Clocks, Disks, Growing, Networks, Power, World
+from tests.robustness.chaos.supervisor import Keeper
+from tests.robustness.chaos.workload import Load
 from tests.support.server_process import STOP_LIMIT
 
 WRITABLE_LIMIT = 60.0
-"""Seconds after which a fault is given up; what is promised is far less (``kinds``)."""
+"""Time in seconds after which the run fails if no append succeeds. The bounds in ``kinds`` are much lower."""
 CALM = 500
-"""Acknowledged appends before the next fault."""
+"""Number of appends that must be acknowledged before the next fault."""
 RATE, TRIES = 500.0, 5
-"""Acknowledged appends a second that are waited for, and how often that is tried: others may use the machine."""
+"""Appends per second to reach before the next fault, and the number of attempts. A busy machine may stay below it."""
 
 
 @dataclasses.dataclass
 class Scene:
-    """What a fault may use."""
+    """The state of one run that is shared with the fault injectors."""
 
     cluster: Cluster
     pulse: Pulse
@@ -31,11 +31,11 @@ class Scene:
     calm_appends: int = CALM
     tries: int = TRIES
     load: Load | None = None
-    """Once it has begun."""
+    """The workload, once it has been created."""
     keeper: Keeper | None = None
-    """Of kinds whose nodes may end by themselves."""
+    """The supervisor, for fault kinds in which nodes may exit."""
     wrong: list[str] = dataclasses.field(default_factory=list)
-    """What contradicts, beside what the checker finds."""
+    """Violations that the fault injectors found."""
 
     @property
     def net(self) -> Network:
@@ -73,23 +73,23 @@ class Scene:
         return self.world
 
     async def wait(self, seconds: float) -> None:
-        """A fault that lasts."""
+        """Keep the current fault in effect for the given time."""
         await asyncio.sleep(seconds)
 
     async def ended(self, node: Node, code: int) -> None:
-        """Wait until a process is gone; it must end so."""
+        """Wait for a node to exit, and record a violation unless its exit code is ``code``."""
         assert node.process is not None
         found = await asyncio.to_thread(node.process.wait, STOP_LIMIT)
         if found != code:
-            self.wrong.append(f"{node.name} ended with {found}, not {code}: {node.process.errors[-2000:]}")
+            self.wrong.append(f"{node.name} exited with code {found}, expected {code}: {node.process.errors[-2000:]}")
 
     async def writable(self, injection: Injection) -> None:
-        """Wait until appends are taken again."""
+        """Wait until appends are acknowledged again."""
         if not await self.pulse.writable(WRITABLE_LIMIT):
             raise AssertionError(f"{injection.kind} of {injection.targets}: no append within {WRITABLE_LIMIT:g} s")
 
     async def calm(self, injection: Injection, *, settle: bool = True) -> None:
-        """All is as before: all follow one leader, and appends go on; then the next fault may come."""
+        """Wait until all nodes follow one leader and appends succeed, so that the next fault can be injected."""
         await self.cluster.agree()
         for _ in range(self.tries):
             self.pulse.measure()

@@ -1,4 +1,4 @@
-"""Files that are damaged while a node is down: a bit that flips, or an end that is cut off."""
+"""File corruption while a node is down: flipped bits and truncated files."""
 
 import random
 import shutil
@@ -9,12 +9,12 @@ from typing import Final
 
 from tests.robustness.chaos import members
 from tests.robustness.chaos.cluster import Node
+from tests.robustness.chaos.context import Scene
+from tests.robustness.chaos.environments import Changing
 from tests.robustness.chaos.processes import BETWEEN
-from tests.robustness.chaos.scene import Scene
 from tests.robustness.chaos.transfers import begin_transfer
-from tests.robustness.chaos.worlds import Changing
 
-INSTALLING: Final = "what a snapshot has brought"
+INSTALLING: Final = "partial snapshot"
 FILES: Final[Mapping[str, Sequence[str]]] = {
     "WAL": ["db/*.log"],
     "SST": ["db/*.sst"],
@@ -29,14 +29,14 @@ FILES: Final[Mapping[str, Sequence[str]]] = {
 
 
 class Damaging(Changing):
-    """Deals the kinds of files, each with both damages, before any comes again."""
+    """An environment that cycles through all pairs of file kind and corruption type in random order."""
 
     def __init__(self, folder: Path, count: int) -> None:
         super().__init__(folder, count)
         self._cases: list[tuple[str, bool]] = []
 
     def next_case(self, chance: random.Random) -> tuple[str, bool]:
-        """A kind of file, and whether it is cut."""
+        """Return the next file kind, and whether to truncate the file instead of flipping a bit."""
         if not self._cases:
             self._cases = [(kind, cut) for kind in FILES for cut in (False, True)]
             chance.shuffle(self._cases)
@@ -44,9 +44,10 @@ class Damaging(Changing):
 
 
 async def flip(scene: Scene) -> None:
-    """One node of three, or two of five: killed, a file of each damaged, started again.
+    """Kill a minority, corrupt one file on each of its nodes, and restart them.
 
-    They come back by themselves, or end and say what to do, which is done; what they serve is right.
+    Each node must either recover on its own or exit with instructions, which the supervisor follows. It must never
+    serve incorrect data.
     """
     chosen = scene.chance.sample(scene.cluster.nodes, (len(scene.cluster.nodes) - 1) // 2)
     assert isinstance(scene.world, Damaging)
@@ -77,7 +78,7 @@ async def flip(scene: Scene) -> None:
 
 
 async def _back(scene: Scene, nodes: Sequence[Node]) -> None:
-    """Wait until all vote again, and have answered for everything that they hold."""
+    """Wait until all nodes are voters again and have served all their data without exiting."""
     assert scene.load is not None
     assert scene.keeper is not None
     while True:
@@ -90,16 +91,16 @@ async def _back(scene: Scene, nodes: Sequence[Node]) -> None:
 
 
 def harm(place: Path, kind: str, chance: random.Random, *, cut: bool) -> str:
-    """Damage one file of a kind; what was done, for people."""
+    """Corrupt one file of the given kind, and return a description of the change."""
     files = [each for pattern in FILES[kind] for each in sorted(place.glob(pattern)) if each.stat().st_size]
-    assert files, f"no file in {place} is {kind}"
+    assert files, f"no {kind} file in {place}"
     path = chance.choice(files)
     content = bytearray(path.read_bytes())
     at = chance.randrange(len(content))
     if cut:
         path.write_bytes(content[:at])
-        return f"{kind}: {path.name} cut at {at} of {len(content)}"
+        return f"{kind}: {path.name} truncated to {at} of {len(content)} bytes"
     bit = chance.randrange(8)
     content[at] ^= 1 << bit
     path.write_bytes(content)
-    return f"{kind}: bit {bit} of byte {at} of {len(content)} of {path.name} flipped"
+    return f"{kind}: flipped bit {bit} of byte {at} in {path.name} ({len(content)} bytes)"
