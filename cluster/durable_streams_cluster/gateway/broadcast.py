@@ -1,4 +1,4 @@
-"""What is said beside the log, between this gateway and the cluster: who is at which document."""
+"""Best-effort exchange of non-replicated messages, such as Yjs awareness updates, with the cluster."""
 
 import asyncio
 import logging
@@ -10,25 +10,25 @@ from durable_streams_client.transport.grpc.transport import Said
 from durable_streams_cluster.common.limits import MIB
 
 AGAIN_S = 0.5
-"""After a call that ended: another node is called."""
+"""Delay between the end of a Broadcast call and the next call, which may go to another node."""
 GATHER_S = 0.005
-"""What is said within this time travels together."""
+"""Messages that are published within this interval are sent as one batch."""
 MOST_BYTES = MIB
-"""Of words that wait for a node; more are lost."""
+"""Limit on the payload bytes queued for sending. Further messages are dropped."""
 
 log = logging.getLogger(__name__)
 
 
 class Shares(Protocol):
-    """Calls a node (``GrpcTransport``)."""
+    """The part of ``GrpcTransport`` that opens a Broadcast call."""
 
     def share(self, said: AsyncIterator[Said]) -> AsyncGenerator[Said, None]:
-        """Tell and hear, until the call ends."""
+        """Send the outgoing batches to a node and yield the incoming ones until the call ends."""
         ...
 
 
 class SharedWords:
-    """Of one gateway."""
+    """A gateway's client for the Broadcast RPC. It batches outgoing messages and reconnects as needed."""
 
     def __init__(self, shares: Shares) -> None:
         self._shares = shares
@@ -37,7 +37,7 @@ class SharedWords:
         self._some = asyncio.Event()
 
     def say(self, where: str, words: bytes) -> None:
-        """Tell the cluster, soon."""
+        """Queue a message for the cluster, or drop it if the queue is full."""
         if self._size < MOST_BYTES:
             self._said.append((where, words))
             self._size += len(words)
@@ -51,7 +51,7 @@ class SharedWords:
                     for where, words in heard:
                         deliver(where, words)
             except DurableStreamError as error:
-                log.debug("nobody hears who is at which document: %s", error)
+                log.debug("broadcast call failed; will reconnect", extra={"fields": {"error": str(error)}})
             await asyncio.sleep(AGAIN_S)
 
     async def _saying(self) -> AsyncGenerator[Said, None]:

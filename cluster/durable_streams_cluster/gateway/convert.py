@@ -1,6 +1,6 @@
-"""Commands as requests of the client SDK; its results and errors as outcomes and pages. Pure.
+"""Pure conversions of server commands to SDK requests, and of SDK results and errors to outcomes and pages.
 
-What an error of the SDK loses of an outcome, an HTTP client loses: each match below is exhaustive.
+Any detail of an outcome that is lost here is also missing from the HTTP response, so every ``match`` is exhaustive.
 """
 
 import math
@@ -36,11 +36,11 @@ from durable_streams_cluster.streams.outcomes import (
 from durable_streams_cluster.streams.view import Record
 
 Result = types.AppendResult | types.CreateResult | bool
-"""Of an append, a create, or a delete."""
+"""The SDK's result of an append, a create or a delete."""
 
 
 def append_of(command: Append) -> types.AppendRequest:
-    """To the SDK. Messages that are joined are an array again."""
+    """Convert an append command to an SDK request. Comma-separated JSON messages become an array again."""
     producer = command.producer
     return types.AppendRequest(
         command.path,
@@ -54,7 +54,7 @@ def append_of(command: Append) -> types.AppendRequest:
 
 
 def create_of(command: Create) -> types.CreateRequest:
-    """To the SDK."""
+    """Convert a create command to an SDK request."""
     fork = command.fork
     at = str(fork.offset) if fork is not None and fork.offset is not None else None
     return types.CreateRequest(
@@ -74,14 +74,15 @@ def _text(body: bytes, content_type: str | None) -> bytes:
 
 
 def outcome_of(result: Result) -> Outcome | OutcomeUnknown:
-    """What was done.
+    """Convert the result of a successful write to an outcome.
 
-    When a producer's first batch was sent twice, and is there, it is there by the first sending, or by an earlier run
-    of that producer: whoever sent it has to look, and is told so as by a node whose answer was lost.
+    If the SDK resent a producer's first batch and the node reports a duplicate, then either the first attempt or an
+    earlier run of that producer stored it. Only the client can determine which, so it gets ``OutcomeUnknown``, as if a
+    node's response had been lost.
     """
     match result:
         case types.AppendResult(duplicate=True, resent=True, producer_seq=0):
-            return OutcomeUnknown("a node that was asked before did not answer; it may have stored this batch")
+            return OutcomeUnknown("an earlier attempt got no response and may have stored this batch")
         case types.AppendResult():
             at = offsets.parse(result.next_offset)
             return Appended(at, result.closed, result.producer_epoch, result.producer_seq, result.duplicate)
@@ -93,13 +94,14 @@ def outcome_of(result: Result) -> Outcome | OutcomeUnknown:
 
 
 def told_of(error: errors.DurableStreamError) -> Outcome | BadRequest | ClusterError:
-    """What became of a write: an outcome, a request that breaks a rule, or what nobody can do now."""
+    """Convert the error of a failed write to a rejection outcome, a ``BadRequest`` or a ``ClusterError``."""
     match error:
-        case errors.SequenceGapError():  # Also when it was sent before: one that is stored is a duplicate, and no gap.
+        # Definitive even after a resend: a batch that an earlier attempt stored would be a duplicate, not a gap.
+        case errors.SequenceGapError():
             if error.epoch:
                 return ProducerBadStart(error.epoch, error.received_seq)
             return ProducerGap(error.expected_seq, error.received_seq)
-        case _ if error.resent:  # What was refused in the end may be stored by the sending before.
+        case _ if error.resent:  # The last attempt was rejected, but an earlier one may have been stored.
             return OutcomeUnknown(str(error))
         case errors.StreamNotFoundError():
             return _absent(error)
@@ -128,7 +130,12 @@ def told_of(error: errors.DurableStreamError) -> Outcome | BadRequest | ClusterE
 
 
 def unread_of(error: errors.DurableStreamError) -> ReadRejected:
-    """Why a read has no page (PROTOCOL 5.6, 8). Raises BadRequest, ClusterError."""
+    """Convert the error of a failed read to a read rejection (PROTOCOL 5.6, 8).
+
+    Raises:
+        BadRequest: The request is invalid.
+        ClusterError: The cluster cannot serve the request now.
+    """
     match error:
         case errors.StreamNotFoundError():
             return _absent(error)
@@ -141,14 +148,19 @@ def unread_of(error: errors.DurableStreamError) -> ReadRejected:
 
 
 def undescribed_of(error: errors.DurableStreamError) -> NotFound | SoftDeleted:
-    """Why nothing is known of a stream. Raises BadRequest, ClusterError."""
+    """Convert the error of a failed head request to the outcome for a missing or deleted stream.
+
+    Raises:
+        BadRequest: The request is invalid.
+        ClusterError: The cluster cannot serve the request now.
+    """
     if isinstance(error, errors.StreamNotFoundError):
         return _absent(error)
     raise unasked_of(error) from error
 
 
 def unasked_of(error: errors.DurableStreamError) -> BadRequest | ClusterError:
-    """Why a question has no answer."""
+    """Convert an SDK error that has no corresponding outcome to the exception to raise."""
     return broken_of(error) if isinstance(error, errors.BadRequestError) else refused_of(error)
 
 
@@ -157,13 +169,13 @@ def _absent(error: errors.StreamNotFoundError) -> NotFound | SoftDeleted:
 
 
 def broken_of(error: errors.BadRequestError) -> BadRequest:
-    """A rule that the cluster has and this gateway does not, as another bound of an append."""
+    """Convert the error for a request that only the cluster found invalid, as when its size limit is lower."""
     field = error.field or "request"
     return BadRequest(field, str(error).removeprefix(field).strip(), error.code)
 
 
 def refused_of(error: errors.DurableStreamError) -> ClusterError:
-    """What the cluster, or this gateway, cannot do now."""
+    """Convert a failure of the cluster, or of the connection to it, to a ``ClusterError``."""
     match error:
         case errors.StorageFullError():
             return StorageFull(str(error), math.ceil(error.retry_after_s))
@@ -172,7 +184,7 @@ def refused_of(error: errors.DurableStreamError) -> ClusterError:
         case errors.OutcomeUnknownError():
             return OutcomeUnknown(str(error))
         case errors.AuthenticationError() | errors.PermissionDeniedError():
-            return Unavailable(f"the cluster does not take this gateway's token: {error}; nothing was stored")
+            return Unavailable(f"the cluster rejected this gateway's token: {error}; nothing was stored")
         case _ if error.maybe_applied:
             return OutcomeUnknown(str(error))
         case _:
@@ -180,7 +192,7 @@ def refused_of(error: errors.DurableStreamError) -> ClusterError:
 
 
 def page_of(page: types.Page) -> Page:
-    """From the SDK."""
+    """Convert an SDK page to a server page."""
     return Page(
         stream=page.stream,
         content_type=page.content_type,
@@ -201,7 +213,7 @@ def page_of(page: types.Page) -> Page:
 
 
 def _records(page: types.Page, end: int) -> list[Record]:
-    """A page's appends as one run of them, or, where some were left out, each by itself."""
+    """Return a page's appends as a single record, or as one record each if compaction left gaps between them."""
     if not page.bodies:
         return []
     if page.ends:
@@ -211,7 +223,7 @@ def _records(page: types.Page, end: int) -> list[Record]:
 
 
 def described_of(path: str, found: types.HeadResult | types.ListedStream) -> Described:
-    """From the SDK."""
+    """Convert the SDK's stream metadata to the server's."""
     at = found.offset if isinstance(found, types.HeadResult) else found.next_offset
     return Described(
         path,

@@ -1,7 +1,8 @@
-"""``api.Streams`` elsewhere: each operation through the client SDK, to whichever node answers.
+"""The stream service of a standalone gateway, which sends each operation to a node through the client SDK.
 
-Writes leave in batches on one call, in their order; reads that need be no newer than what somebody was woken for are
-answered from the tail of their stream (``tailer``), and others of the same are asked for once.
+Writes are batched on one gRPC call and keep their order. Non-linearizable reads, such as those that follow a
+notification, are served from the stream's tail cache if possible (see ``tailer``). Concurrent identical reads share one
+upstream request.
 """
 
 import asyncio
@@ -27,19 +28,22 @@ from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge, wr
 log = logging.getLogger(__name__)
 
 COMMAND_BYTES = 1024
-"""What a request costs beside its body."""
+"""Estimated memory overhead of a write, in addition to its body."""
 LATER_S = 3.0
-"""So much longer than a node waits for a majority is waited for its word: it knows what was not stored; and where it is
-behind, or cut off, there is time to read at another one."""
+"""Time that the gateway waits beyond a node's proposal timeout.
+
+The margin lets the node's own error arrive, which can state that nothing was stored. If the node is lagging or
+partitioned, it also leaves time to retry a read on another node.
+"""
 TAILS_SHARE = 8
-"""Tails keep so much of the memory budget: one part in eight."""
+"""The tail caches may use the memory budget divided by this number."""
 
 _Place = tuple[str, Offset | From, int | None]
 _Read = asyncio.Task[Page | ReadRejected]
 
 
 class RemoteStreams:
-    """See ``api.Streams``."""
+    """A ``Streams`` implementation that forwards operations to the cluster."""
 
     def __init__(self, transport: Transport, limits: Limits) -> None:
         self._transport = transport
@@ -47,13 +51,13 @@ class RemoteStreams:
         self._timeout_s = limits.proposal_timeout_s + LATER_S
         self.tails = Tails(transport, limits.memory_budget // TAILS_SHARE)
         self.inflight_bytes = 0
-        """Of writes that have no outcome yet."""
+        """Bytes of the writes in flight, including their estimated overhead."""
         self.waiting = 0
-        """How many these are."""
+        """Number of writes in flight."""
         self._running: dict[_Place, _Read] = {}
-        """The newest read of each place that is under way."""
+        """The latest in-flight upstream read for each key."""
         self._following: dict[_Place, _Read] = {}
-        """The one that begins when that has ended, for all who came since."""
+        """The read that starts when the in-flight one ends. All callers that arrive until then share it."""
 
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield the gateway's write path and upstream metrics."""
@@ -67,33 +71,33 @@ class RemoteStreams:
         yield counter("upstream_follow_errors", "Upstream follows that failed and were resumed.", self.tails.broken)
 
     async def aclose(self) -> None:
-        """Read no more. The transport is the caller's."""
+        """Stop all tailers. The caller remains responsible for closing the transport."""
         await self.tails.aclose()
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
     def create(self, command: Create) -> Answer:
-        """See ``api.Streams``."""
+        """Submit a create command to the cluster."""
         return self._send(
             command.body,
             lambda: _made(command, self._transport.create(convert.create_of(command), self._timeout_s)),
         )
 
     def append(self, command: Append) -> Answer:
-        """See ``api.Streams``."""
+        """Submit an append command to the cluster."""
         return self._send(
             command.body, lambda: self._transport.begin_append(convert.append_of(command), self._timeout_s)
         )
 
     def delete(self, command: Delete) -> Answer:
-        """See ``api.Streams``."""
+        """Submit a delete command to the cluster."""
         return self._send(b"", lambda: self._transport.delete(command.path, self._timeout_s))
 
     def _send(self, body: bytes, send: Callable[[], Awaitable[convert.Result]]) -> Answer:
         size = len(body) + COMMAND_BYTES
         fits = self.inflight_bytes + size <= self._limits.max_inflight_bytes or not self.waiting
         if not fits or self.waiting >= self._limits.max_pending_proposals:
-            raise Overloaded("too many requests wait for the cluster; nothing was stored")
+            raise Overloaded("too many writes are in flight from this gateway to the cluster; nothing was stored")
         answer = Answer()
         try:
             future = asyncio.ensure_future(send())
@@ -110,22 +114,22 @@ class RemoteStreams:
         self.waiting -= 1
         try:
             told = _told_of(future)
-        except (Exception, asyncio.CancelledError):  # Whatever it is, somebody waits.
-            log.exception("a write failed")
-            told = OutcomeUnknown("this gateway failed; it may or may not be stored")
+        except (Exception, asyncio.CancelledError):  # The caller must get a result, whatever the failure.
+            log.exception("forwarded write failed unexpectedly")
+            told = OutcomeUnknown("internal gateway error; the write may or may not have been stored")
         answer.tell(told)
 
     # ----------------------------------------------------------------------------------------------------------- reads
 
     async def head(self, path: str) -> Described | NotFound | SoftDeleted:
-        """See ``api.Streams``."""
+        """Fetch a stream's metadata from the cluster."""
         try:
             return convert.described_of(path, await self._transport.head(path, self._timeout_s))
         except errors.DurableStreamError as error:
             return convert.undescribed_of(error)
 
     async def list_streams(self, prefix: str, after: str, limit: int) -> list[Described]:
-        """See ``api.Streams``."""
+        """Fetch up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         try:
             found = await self._transport.list_streams(prefix, after, limit, self._timeout_s)
         except errors.DurableStreamError as error:
@@ -135,7 +139,7 @@ class RemoteStreams:
     async def read(
         self, path: str, at: Offset | From, max_bytes: int | None = None, *, fresh: bool = True
     ) -> Page | ReadRejected:
-        """See ``api.Streams``."""
+        """Read a page from the cluster, or from the tail cache if the read need not be linearizable."""
         if not fresh and isinstance(at, Offset) and (tail := self.tails.of(path)) is not None:
             if tail.lost is not None:
                 raise convert.refused_of(tail.lost)
@@ -145,18 +149,18 @@ class RemoteStreams:
         return await self._upstream((path, at, max_bytes))
 
     def read_now(self, path: str, at: Offset | From, max_bytes: int | None = None) -> Page | ReadRejected | None:
-        """See ``api.Streams``."""
+        """Return None, because a gateway cannot serve a linearizable read without contacting a node."""
         return None
 
     def watch(self, path: str) -> PathWatch:
-        """See ``api.Streams``."""
+        """Return a watch on the stream. Entering it starts the stream's tailer if none is running."""
         return PathWatch(self.tails, path)
 
     async def _upstream(self, place: _Place) -> Page | ReadRejected:
-        """Ask the cluster, once for all who ask for the same at a time.
+        """Read from the cluster, coalescing concurrent identical reads into one request.
 
-        Nobody takes the answer to a read that began before he asked: something may have been stored in between that he
-        was told of. He waits for the next one, which begins when that has ended.
+        A caller never joins a read that is already in flight, because that read could miss a write that was
+        acknowledged before the call. The caller joins the next read instead, which starts when the current one ends.
         """
         running = self._running.get(place)
         if running is None:
@@ -165,7 +169,8 @@ class RemoteStreams:
             shared = self._following[place]
         else:
             shared = self._following[place] = _watched(self._after(running, place))
-        # Not ``shield``: that of Python 3.14 logs a traceback for each read that fails after a reader has left.
+        # Avoid ``asyncio.shield``: in Python 3.14 it logs a traceback whenever a read fails after a waiter was
+        # cancelled.
         await asyncio.wait({shared})
         return shared.result()
 
@@ -195,7 +200,7 @@ class RemoteStreams:
 
 
 def _told_of(future: "asyncio.Future[convert.Result]") -> Told:
-    """What became of a write. Raises what nobody expects."""
+    """Return the result of a completed write. Exceptions other than SDK errors propagate."""
     error = future.exception()
     if error is None:
         return convert.outcome_of(future.result())
@@ -206,16 +211,21 @@ def _told_of(future: "asyncio.Future[convert.Result]") -> Told:
 
 def _watched(read: Coroutine[Any, Any, Page | ReadRejected]) -> _Read:
     task: _Read = asyncio.ensure_future(read)
-    task.add_done_callback(lambda done: done.cancelled() or done.exception())  # All who waited may be gone.
+    # Retrieve the exception, because all waiters may have been cancelled.
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return task
 
 
 async def _made(command: Create, making: Awaitable[types.CreateResult]) -> types.CreateResult:
-    """What was made; raises OutcomeUnknownError if the content that was sent may not be in it."""
+    """Await the result of a create request.
+
+    Raises:
+        OutcomeUnknownError: The request had a body, was resent, and found an existing stream, which may lack that body.
+    """
     made = await making
     if made.existed and made.resent and command.body:
         raise errors.OutcomeUnknownError(
-            "a node that was asked before did not answer: this stream is by that, or by others, without what was "
-            "sent here"
+            "an earlier attempt got no response and the stream now exists; "
+            "another client may have created it without this request's body"
         )
     return made

@@ -1,7 +1,7 @@
-"""The newest pages of one stream, for those who read at its end. Pure.
+"""A cache of the most recent pages of one stream, for readers near its tail. It performs no I/O.
 
-Pages come from one upstream read that goes on and on; readers may stand anywhere, also within a page: they began with a
-read of their own, which ended somewhere else.
+The pages come from one continuous upstream read. A reader's offset may fall inside a cached page, because every reader
+starts with a read of its own, which has different page boundaries.
 """
 
 from collections import deque
@@ -15,33 +15,33 @@ from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.view import fitting
 
 NEAR = 64
-"""Pages from the end at which a reader is served here. One further behind gets many as one page from the cluster."""
+"""Only this many of the newest pages are searched. A reader that lags further gets one large page from the cluster."""
 
 
 class Recent:
-    """Pages without a gap between them, up to the newest that is known."""
+    """A contiguous sequence of pages that ends with the last page received."""
 
     def __init__(self) -> None:
         self._pages: deque[Page] = deque()
         self._last: Page | None = None
-        """What came last, without its bodies: what is read at its end."""
+        """An empty page at the end of the last page received. It is the result of a read at that offset."""
         self._heard = ("", 0)
-        """Which stream it is, and how far it goes in bytes, as any reader was told; it may not have come here yet."""
+        """The stream ID and the highest tail position (bytes) that any reader saw, possibly ahead of the cache."""
         self.size = 0
-        """Bytes of the bodies that are kept."""
+        """Total size of the cached bodies, in bytes."""
 
     @property
     def end(self) -> Offset | None:
-        """Where the newest page ends; None: nothing is known."""
+        """The offset after the last page received, or None if there is no such page."""
         return self._last.next if self._last is not None else None
 
     @property
     def ttl_s(self) -> int | None:
-        """Of the stream; None also when nothing is known."""
+        """The stream's TTL, or None if it has none or no page has been received."""
         return self._last.ttl_s if self._last is not None else None
 
     def add(self, page: Page) -> bool:
-        """Take the next page; whether it says something that was not known."""
+        """Add the next page from upstream, and return whether readers should be notified."""
         self.hear(page)
         before = self._last
         if before is not None and (page.stream != before.stream or page.start != before.next):
@@ -50,7 +50,8 @@ class Recent:
         self._last = replace(page, start=page.next, records=[], encoded={}, after_cr=False)
         if page.records:
             if self._pages and before is not None:
-                # Whoever reads it later has more to read; and a form of it that was encoded says otherwise.
+                # The previous page is no longer at the tail. Its cached encodings still mark it as up to date, so drop
+                # them.
                 self._pages[-1] = replace(self._pages[-1], up_to_date=False, encoded={})
             self._pages.append(page)
             self.size += page.size
@@ -59,26 +60,30 @@ class Recent:
         return before is None or bool(page.records) or page.closed
 
     def hear(self, page: Page) -> None:
-        """Note which stream it is, and how far it goes; ``page`` is what some reader was told."""
+        """Record the stream ID and tail position from a page that the cluster returned to any reader."""
         before = self._heard[1] if page.stream == self._heard[0] else 0
-        # Without bodies it may be at an offset behind the end, which anybody can make up.
+        # Ignore the position of an empty page: a client can request any offset, even one past the tail.
         self._heard = (page.stream, max(before, page.next.position + page.behind) if page.records else before)
 
     def keep(self, most_bytes: int) -> None:
-        """Forget the oldest pages beyond so many bytes."""
+        """Evict the oldest pages until the cache fits within the given number of bytes."""
         while self._pages and self.size > most_bytes:
             self.size -= self._pages.popleft().size
 
     def forget(self) -> None:
-        """Nothing is known any more."""
+        """Discard all pages and the end offset."""
         self._pages.clear()
         self._last, self.size = None, 0
 
     def at(self, at: Offset, max_bytes: int | None) -> Page | None:
-        """What follows ``at``, as far as one page goes; None: that is not known here.
+        """Return at most one page that starts at the offset ``at``, or None on a cache miss.
 
-        Nor is it of a reader that is ahead of what came, or at its end while more is known to be there: whether he has
-        read all, the node knows. Nor at the start, which all streams that were ever here share: he may read another.
+        These cases are also misses:
+
+        - The reader is ahead of the cache, or at its end while the stream is known to have more data. Only a node can
+          determine whether the reader is up to date.
+        - The reader is at the start offset. All streams that ever had this path share that offset, so the reader may be
+          reading a different stream.
         """
         last = self._last
         if last is None or last.stream != self._heard[0] or at == START:
@@ -95,12 +100,12 @@ class Recent:
 
 
 def _is_plain(page: Page) -> bool:
-    """Whether the offsets within the page follow from the lengths of its bodies."""
+    """Return whether the offsets within the page can be computed from the lengths of its bodies."""
     return page.start.generation == page.next.generation and page.is_whole
 
 
 def _behind(page: Page, at: Offset) -> Page | None:
-    """The page from ``at`` on, which lies within it; None: that is not where an append begins."""
+    """Return the rest of the page from the offset ``at``, or None unless that is a known append boundary."""
     if not _is_plain(page) or at.generation != page.start.generation:
         return None
     position = at.position
@@ -116,7 +121,10 @@ def _behind(page: Page, at: Offset) -> Page | None:
 
 
 def _first(page: Page, max_bytes: int | None) -> Page:
-    """Its first appends of ``max_bytes`` together, at least one; the page itself where that is all, or is not plain."""
+    """Truncate a page to the appends that fit in ``max_bytes``, keeping at least one.
+
+    The page is returned unchanged if all of it fits or its inner offsets cannot be computed.
+    """
     if max_bytes is None or page.size <= max_bytes or not _is_plain(page):
         return page
     records = list(fitting(page.records, max_bytes))

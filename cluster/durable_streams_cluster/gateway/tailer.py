@@ -1,7 +1,7 @@
-"""One upstream read for each stream that somebody waits for, however many they are here.
+"""One upstream live read per watched stream, shared by all of the gateway's readers.
 
-It goes on through changes of leader, and from one node to the next: readers here notice nothing. They wake, and read
-what came (``tail_cache``).
+The read resumes transparently after a leader change or a switch to another node. Readers are notified of new data and
+read it from the ``tail_cache``.
 """
 
 import asyncio
@@ -19,58 +19,64 @@ from durable_streams_cluster.gateway.tail_cache import Recent
 log = logging.getLogger(__name__)
 
 LINGER_S = 10.0
-"""So long after the last reader a tail stays: the next long-poll comes at once. Not where that would renew a window."""
+"""Time that a tailer keeps running after its last reader leaves, because the next long-poll usually follows at once.
+
+Tailers of streams with a TTL do not linger, since an open read renews the TTL.
+"""
 MANY = 1000
-"""While there are more, none stays: each is a call that a node has open, and it takes 10,000 from all its clients."""
+"""Tailers do not linger while there are more than this many.
+
+Each one holds a gRPC call, and a node allows 10,000 calls across all its clients.
+"""
 CUT_OFF_S = 15.0
-"""After so long without any node, live reads end (DESIGN: Cut off)."""
+"""Live reads fail when no node has been reachable for this long (DESIGN: Cut off)."""
 FIRST_WAIT_S, MOST_WAIT_S = 0.05, 1.0
-"""Between two attempts."""
+"""Bounds of the exponential backoff between attempts."""
 TAIL_BYTES = 2 * 1024 * 1024
-"""What one tail keeps."""
+"""Maximum size of one stream's tail cache."""
 
 
 class Tails:
-    """All tails of this gateway."""
+    """The gateway's tailers, one per watched stream, and the memory budget that their caches share."""
 
     def __init__(self, transport: Transport, most_bytes: int) -> None:
-        """``most_bytes``: what all of them keep."""
+        """Create an empty pool whose caches may hold ``most_bytes`` in total."""
         self._transport = transport
         self._most_bytes = most_bytes
         self._tails: dict[str, Tail] = {}
-        """By path; those that took something last are last."""
+        """Tailers by path, from least to most recently updated."""
         self._size = 0
         self.broken = 0
-        """How often an upstream read ended before its stream did."""
+        """Number of upstream reads that failed before the end of their stream."""
 
     def __len__(self) -> int:
         return len(self._tails)
 
     def of(self, path: str) -> "Tail | None":
-        """The tail of a stream, if there is one."""
+        """Return the stream's tailer, or None if it has none."""
         return self._tails.get(path)
 
     def hear(self, path: str, page: Page) -> None:
-        """Some reader of the stream was told this by the cluster."""
+        """Report a page that was read directly from the cluster to the stream's tail cache, if there is one."""
         tail = self._tails.get(path)
         if tail is not None:
             tail.recent.hear(page)
 
     def register(self, path: str, token: object, wake: Callable[[], None]) -> None:
-        """See ``api.watch.Registry``; begins the tail of the stream, if there is none."""
+        """Register a reader's callback for changes to a stream, and start a tailer if necessary."""
         tail = self._tails.get(path)
         if tail is None:
             tail = self._tails[path] = Tail(path, self._transport, self)
         tail.add(token, wake)
 
     def remove(self, path: str, token: object) -> None:
-        """See ``api.watch.Registry``."""
+        """Unregister a reader. Unknown readers are ignored."""
         tail = self._tails.get(path)
         if tail is not None:
             tail.remove(token)
 
     def took(self, tail: "Tail", more_bytes: int) -> None:
-        """A tail keeps so many more bytes; those that took nothing for longest give up what is too much."""
+        """Account for a change in a cache's size, and empty the least recently updated caches while over budget."""
         if self._tails.get(tail.path) is tail:
             self._tails[tail.path] = self._tails.pop(tail.path)
         self._size += more_bytes
@@ -80,14 +86,14 @@ class Tails:
             other.recent.keep(0)
 
     def drop(self, tail: "Tail") -> None:
-        """It is over, or nobody needs it."""
+        """Remove a tailer that has finished or has no readers, and release its cache."""
         if self._tails.get(tail.path) is tail:
             del self._tails[tail.path]
         self._size -= tail.recent.size
         tail.recent.forget()
 
     async def aclose(self) -> None:
-        """End all of them."""
+        """Stop all tailers and wait for their tasks to finish."""
         tails = tuple(self._tails.values())
         for tail in tails:
             tail.end()
@@ -95,32 +101,32 @@ class Tails:
 
 
 class Tail:
-    """One stream, read from its end on."""
+    """A background task that follows one stream from its tail, fills a cache and notifies readers."""
 
     def __init__(self, path: str, transport: Transport, tails: Tails) -> None:
         self.path = path
         self.recent = Recent()
         self.lost: errors.DurableStreamError | None = None
-        """Why nothing comes, and nobody knows when it will."""
+        """The error to report to readers while the cluster is unreachable or rejects the gateway's token."""
         self._transport = transport
         self._tails = tails
         self._readers: dict[object, Callable[[], None]] = {}
         self._lingering: asyncio.TimerHandle | None = None
         self._broken_s: float | None = None
-        """Since when it is."""
+        """Event loop time of the first failure since the last page was received."""
         self._wait_s = FIRST_WAIT_S
-        """Until the next attempt."""
+        """Delay before the next attempt."""
         self.task = asyncio.ensure_future(self._run())
 
     def add(self, reader: object, wake: Callable[[], None]) -> None:
-        """Call ``wake`` whenever something came, or may have."""
+        """Register a reader. ``wake`` is called whenever the stream may have changed."""
         self._readers[reader] = wake
         if self._lingering is not None:
             self._lingering.cancel()
             self._lingering = None
 
     def remove(self, reader: object) -> None:
-        """It waits no longer. Somebody unknown may be of another tail, which was here before."""
+        """Unregister a reader. Unknown readers are ignored: they may belong to an earlier tailer of this path."""
         if self._readers.pop(reader, None) is None or self._readers:
             return
         if self.recent.end is None or self.recent.ttl_s is not None or len(self._tails) > MANY:
@@ -129,7 +135,7 @@ class Tail:
             self._lingering = asyncio.get_running_loop().call_later(LINGER_S, self.end)
 
     def end(self) -> None:
-        """Read no more."""
+        """Cancel the upstream read and leave the pool."""
         self.task.cancel()
         self._tails.drop(self)
 
@@ -146,14 +152,15 @@ class Tail:
                 if not self._readers:
                     self._tails.drop(self)
                     return
-                # It is closed. Whoever reads it finds that out and leaves; who stays has found another one here.
+                # The stream is closed. Its readers will notice and leave. Any that remain are reading a new stream at
+                # the same path.
                 self._wait_s = MOST_WAIT_S
                 self._begin_anew()
             await asyncio.sleep(self._wait_s)
             self._wait_s = min(2 * self._wait_s, MOST_WAIT_S)
 
     async def _follow(self) -> None:
-        """Return when the stream is closed."""
+        """Read pages into the cache until the stream is closed."""
         at = self.recent.end
         pages = self._transport.follow(self.path, str(at) if at is not None else NOW, 0)
         async with contextlib.aclosing(pages):
@@ -178,16 +185,20 @@ class Tail:
             case errors.AuthenticationError() | errors.PermissionDeniedError():
                 self.lost = error
                 self._begin_anew()
-            case errors.DurableStreamError():  # Another stream is here, or none.
+            case errors.DurableStreamError():  # The stream was deleted or replaced.
                 self.lost = None
                 self._begin_anew()
             case _:
                 if not for_s:
-                    log.error("the upstream read of %s failed, and is tried again", self.path, exc_info=error)
+                    log.error(
+                        "upstream follow failed unexpectedly; will retry",
+                        exc_info=error,
+                        extra={"fields": {"path": self.path}},
+                    )
                 self._begin_anew()
 
     def _begin_anew(self) -> None:
-        """What was known is of no use; readers find out from the cluster."""
+        """Clear the cache and notify the readers, which then read directly from the cluster."""
         before = self.recent.size
         self.recent.forget()
         self._tails.took(self, -before)

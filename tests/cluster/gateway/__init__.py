@@ -1,1 +1,1 @@
-"""Streams that are elsewhere."""
+"""Tests of the standalone gateway's stream service."""

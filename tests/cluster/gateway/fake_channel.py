@@ -1,4 +1,4 @@
-"""A node's service ``Streams`` behind the client SDK, without a network: time is simulated, and a test breaks calls."""
+"""An in-process gRPC channel between the SDK and a node's handlers, with injectable delays and failures."""
 
 import asyncio
 from collections import Counter
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 def status_of(error: pb.Error) -> AioRpcError:
-    """What a client is raised for it."""
+    """Return the gRPC exception that a client receives for this error."""
     trailers = Metadata((ERROR, error.SerializeToString()))
     return AioRpcError(getattr(grpc.StatusCode, STATUS[error.code]), Metadata(), trailers, error.message)
 
@@ -42,7 +42,7 @@ def broken_off() -> AioRpcError:
 
 
 class Open:
-    """One call of Follow or Write: what the node sends, until it ends or is broken off."""
+    """An open Follow or Write call, which delivers the node's messages until it ends or is aborted."""
 
     def __init__(self, node: "Node", name: str, run: Callable[["Open"], Coroutine[Any, Any, None]]) -> None:
         self._node = node
@@ -61,13 +61,13 @@ class Open:
             self._sent.put_nowait(grpc.aio.EOF)
 
     async def send(self, message: Any) -> None:
-        """Of the node."""
+        """Send a message from the node to the client."""
         await asyncio.sleep(self._node.delay_of.get(f"reply to {self._name}", 0))
         await self._node.travel()
         self._sent.put_nowait(message)
 
     async def asked(self) -> Any:
-        """Of the node: what the client writes."""
+        """Return the client's next message, on the node's side."""
         return await self._asked.get()
 
     async def write(self, message: Any) -> None:
@@ -94,7 +94,7 @@ class Open:
             self._node.open.remove(self)
 
     def break_off(self) -> None:
-        """What was sent and has not been read is lost with it."""
+        """Fail the call and discard the messages that the client has not read yet."""
         self.cancel()
         while not self._sent.empty():
             self._sent.get_nowait()
@@ -105,21 +105,21 @@ ANYBODY = Caller(None, SystemClock(), Shown())
 
 
 class Node:
-    """A stub of ``Streams``, and the node behind it."""
+    """A fake gRPC stub that calls a node's handlers directly."""
 
     def __init__(self, calls: StreamsHandlers) -> None:
         self.calls = calls
         self.asked: Counter[str] = Counter()
-        """How often each call was made."""
+        """Number of calls of each method."""
         self.followed: list[str] = []
-        """Where each upstream read began."""
+        """The start offset of each Follow call."""
         self.open: list[Open] = []
         self.reaches = True
-        """Else every call fails, as if nobody listened."""
+        """If False, every call fails with UNAVAILABLE."""
         self.delay: Callable[[], float] | None = None
-        """How long a message travels, in seconds."""
+        """Returns the network delay of a message, in seconds."""
         self.delay_of: dict[str, float] = {}
-        """The same besides, of a request of one kind, or of a reply to it: ``reply to Read``."""
+        """Additional delay in seconds for a method's requests (key "Read") or responses (key "reply to Read")."""
 
     async def travel(self) -> None:
         if self.delay is not None:
@@ -128,7 +128,7 @@ class Node:
             raise broken_off()
 
     async def answer(self, call: Awaitable[T]) -> T:
-        """As ``RpcRunner.run``."""
+        """Await a handler and convert its exceptions to gRPC errors, like ``RpcRunner.run``."""
         try:
             return await call
         except Failed as failed:
@@ -139,7 +139,7 @@ class Node:
             raise status_of(refused(error)) from None
 
     def break_off(self) -> None:
-        """End all calls that are open."""
+        """Abort all open calls."""
         for each in tuple(self.open):
             each.break_off()
 
@@ -177,7 +177,7 @@ class Node:
 
 
 def listening(world: World) -> Node:
-    """The service of a node."""
+    """Return a fake stub that is connected to the world's node."""
     backend = Deferred[StreamsBackend]()
     join(backend, world, "node:1")
     return Node(handlers_for(world, backend))
@@ -196,7 +196,7 @@ def transport_to(node: Node) -> GrpcTransport:
 
 
 class Gateway:
-    """A stand-alone gateway in front of one node."""
+    """A standalone gateway in front of one node."""
 
     def __init__(self, world: World, limits: Limits | None = None) -> None:
         limits = limits or world.limits

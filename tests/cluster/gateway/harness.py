@@ -1,4 +1,4 @@
-"""What these tests share: a gateway in front of a node that has a stream ``s`` of text, and what is done there."""
+"""Shared helpers: a gateway in front of a node with a text stream ``s``, and direct writes to that node."""
 
 import asyncio
 import gc
@@ -13,7 +13,7 @@ from tests.support.virtual_time_node import settle, simulate, started
 
 
 def play(script: Callable[[Gateway], Awaitable[None]], limits: Limits | None = None) -> None:
-    """Nothing is left of the gateway afterwards, and nothing failed unseen."""
+    """Run a script against a gateway, then check that nothing leaked and no exception went unhandled."""
 
     async def main() -> None:
         unseen: list[dict[str, Any]] = []
@@ -50,7 +50,7 @@ async def delete(gateway: Gateway) -> None:
 
 
 async def watched(gateway: Gateway, count: int = 1, path: str = "s") -> list[Watcher]:
-    """So many readers that wait."""
+    """Start ``count`` live readers and wait until they are idle at the tail."""
     watchers = [Watcher(gateway.streams, path) for _ in range(count)]
     await asyncio.gather(*(each.is_open.wait() for each in watchers))
     await settle()

@@ -1,4 +1,4 @@
-"""Readers as ``gateway.live`` has them: registered first, fresh once, then woken, again and again."""
+"""A live reader like those of the HTTP API: it registers a watch, reads linearizably, then reads on each change."""
 
 import asyncio
 
@@ -7,11 +7,11 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.streams.offsets import Offset
 
 NEVER_S = 1e6
-"""Nobody waits so long in vain: a wake that is lost is one for ever."""
+"""Effectively infinite, so that a timeout cannot hide a lost notification."""
 
 
 class Watcher:
-    """One live read, and what it got."""
+    """A live read of one stream that records the data it receives."""
 
     def __init__(self, streams: Streams, path: str = "s", at: Offset | From = From.START) -> None:
         self._streams = streams
@@ -20,9 +20,9 @@ class Watcher:
         self.got = b""
         self.pages: list[Page] = []
         self.ended: Page | ReadRejected | ClusterError | None = None
-        """Why: the stream is closed, or another one is there; none is; or the cluster is away."""
+        """The reason the read ended: the page of a closed or replaced stream, a rejection, or a cluster error."""
         self.is_open = asyncio.Event()
-        """The first read was answered."""
+        """Set when the first read has completed."""
         self.task = asyncio.ensure_future(self._run())
 
     @property
@@ -44,7 +44,7 @@ class Watcher:
                     self.ended = page
                     return
                 if self.pages and not self.pages[-1].up_to_date:
-                    assert page.bodies, "it was told that there is more, and then that there is not"
+                    assert page.bodies, "got an empty page after a page that was not up to date"
                 self.pages.append(page)
                 self.got += b"".join(page.bodies)
                 self._at = page.next
@@ -52,7 +52,7 @@ class Watcher:
                     self.ended = page
                 woken = True
                 if page.up_to_date and not page.closed:
-                    assert await watch.wait(NEVER_S), "a wake was lost"
+                    assert await watch.wait(NEVER_S), "lost a notification"
 
     async def leave(self) -> None:
         self.task.cancel()

@@ -1,4 +1,4 @@
-"""A gateway shares what its clients say with the cluster, whichever node there is."""
+"""Tests of the gateway's broadcast client."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -11,7 +11,7 @@ from tests.support.virtual_time_node import simulate
 
 
 class Nodes:
-    """The first call ends at once, the second after one message."""
+    """A transport whose first call fails immediately and whose second call ends after one batch."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -20,7 +20,7 @@ class Nodes:
     async def share(self, said: AsyncIterator[Said]) -> AsyncGenerator[Said, None]:
         self.calls += 1
         if self.calls == 1:
-            raise UnavailableError("nobody is there")
+            raise UnavailableError("no node is reachable")
         yield [("a", b"hello")]
         async for each in said:
             self.said.append(each)
@@ -32,7 +32,7 @@ def test_it_calls_again_and_tells_what_waited() -> None:
     async def main() -> None:
         nodes, heard = Nodes(), list[tuple[str, bytes]]()
         words = SharedWords(nodes)
-        running = asyncio.ensure_future(words.run(lambda where, said: heard.append((where, said))))
+        running = asyncio.ensure_future(words.run(lambda topic, payload: heard.append((topic, payload))))
         words.say("a", b"one")
         words.say("b", b"two")
         await asyncio.sleep(1)

@@ -1,4 +1,4 @@
-"""What a node says, through protobuf and the client SDK, is what it said: no outcome loses anything on its way."""
+"""Round-trip tests: commands, outcomes and pages pass through protobuf and the SDK without losing information."""
 
 from collections.abc import Mapping
 from typing import Any, get_args
@@ -52,7 +52,7 @@ REJECTED: Mapping[type, st.SearchStrategy[Any]] = {
     o.StreamFull: st.builds(o.StreamFull, NUMBERS),
     o.TooManyProducers: st.builds(o.TooManyProducers, NUMBERS),
     o.ProducerFenced: st.builds(o.ProducerFenced, NUMBERS),
-    # An epoch is new beside one that was seen: 0 never is (``streams.producers``).
+    # A new epoch is higher than a previous one, so it is never 0 (see ``streams.producers``).
     o.ProducerBadStart: st.builds(o.ProducerBadStart, st.integers(1, MAX_SAFE_INTEGER), NUMBERS),
     o.ProducerGap: st.builds(o.ProducerGap, NUMBERS, NUMBERS),
     o.ForkSourceMissing: st.builds(o.ForkSourceMissing),
@@ -89,8 +89,7 @@ REFUSED: Mapping[type, st.SearchStrategy[ClusterError]] = {
     ]
 }
 CODES = ["bad_request", INVALID_JSON, TOO_LARGE, "path_too_long"]
-"""Of requests that break a rule; what is ``not_found`` is told as a stream that is not there, and ``body_timeout`` is
-of HTTP alone."""
+"""Codes of invalid requests, except ``not_found`` (reported as a missing stream) and ``body_timeout`` (HTTP only)."""
 BROKEN = st.builds(BadRequest, FIELDS, WORDS, st.sampled_from(CODES))
 
 
@@ -98,7 +97,7 @@ def test_there_is_a_case_for_every_kind() -> None:
     assert set(REJECTED) == set(get_args(o.Rejected))
     assert {*REJECTED, *DONE, o.Renewed} == set(get_args(o.Outcome))
     assert set(UNREAD) == set(get_args(ReadRejected))
-    # Whom the cluster refuses is the gateway, and not its client.
+    # These errors reject the gateway's credentials, not its client's, so they are not passed through.
     of_gateways = {errors.Unauthenticated, errors.Forbidden}
     assert set(REFUSED) | of_gateways == {kind for kind in vars(errors).values() if _is_error(kind)}
     with pytest.raises(AssertionError):
@@ -109,7 +108,7 @@ def _is_error(kind: object) -> bool:
     return isinstance(kind, type) and issubclass(kind, ClusterError) and kind is not ClusterError
 
 
-# --- The way of a write: one reply of many on a call; and of a read: a status with a trailer.
+# --- A write's result is one response in a batch. A read's error is a gRPC status with a trailer.
 
 
 def written(reply: streams_wire.Reply) -> codec.Written:
@@ -133,7 +132,7 @@ def told(reply: streams_wire.Reply) -> o.Outcome | BadRequest | ClusterError:
 
 
 def raised(error: pb.Error) -> DurableStreamError:
-    """What the SDK raises for a call that answers no page."""
+    """Return the exception that the SDK raises when a read fails with this error."""
     status_ = getattr(grpc.StatusCode, grpc_status.STATUS[error.code])
     return failure_of(
         "n:1", AioRpcError(status_, Metadata(), Metadata((ERROR, error.SerializeToString())), error.message)
@@ -141,7 +140,7 @@ def raised(error: pb.Error) -> DurableStreamError:
 
 
 def response(told: object, location: bytes, append: Append | None) -> Response:
-    """As ``gateway.app`` answers."""
+    """Return the HTTP response for a write result, as the HTTP API builds it."""
     if isinstance(told, BadRequest):
         return responses.bad_request(told)
     if isinstance(told, ClusterError):
@@ -166,7 +165,7 @@ CONTEXT = {"location": st.sampled_from([b"", b"http://h/v1/stream/s"]), "append"
 @given(outcome=st.one_of([*DONE.values(), *REJECTED.values()]), **CONTEXT)
 def test_an_outcome_is_what_it_was(outcome: o.Outcome, location: bytes, append: Append | None) -> None:
     found = told(streams_wire.reply_of(outcome))
-    if isinstance(outcome, o.ForkRefused):  # To the SDK, a request that breaks a rule.
+    if isinstance(outcome, o.ForkRefused):  # The SDK reports this as an invalid request.
         assert isinstance(found, BadRequest)
         assert (found.field, found.rule) == (outcome.field, outcome.rule)
     else:
@@ -216,11 +215,11 @@ def test_why_a_read_has_no_page_is_what_it_was(rejected: ReadRejected) -> None:
 
 @pytest.mark.parametrize("code", grpc.StatusCode)
 def test_a_status_that_no_node_of_ours_gave_is_a_refusal(code: grpc.StatusCode) -> None:
-    """A proxy's, or of gRPC itself; also such a status is answered, and none says that something was stored."""
-    failure = failure_of("n:1", AioRpcError(code, Metadata(), Metadata(), "what it says"))
+    """A status from a proxy or from gRPC itself becomes an error that does not claim a possible write."""
+    failure = failure_of("n:1", AioRpcError(code, Metadata(), Metadata(), "status details"))
     for told_ in (convert.told_of(failure), convert.refused_of(failure)):
         assert isinstance(told_, ClusterError)
-        assert "what it says" in str(told_)
+        assert "status details" in str(told_)
         assert not told_.maybe_applied
     with pytest.raises(ClusterError):
         convert.unread_of(failure)
@@ -242,7 +241,7 @@ def told_of_nothing() -> object:
     return convert.told_of(codec.written(pb.WriteResponse(request_id=1)))  # type: ignore[arg-type]
 
 
-# --- Pages, and what is known besides.
+# --- Pages and stream metadata.
 
 PAGES = st.builds(
     Page,
@@ -265,7 +264,7 @@ PAGES = st.builds(
 
 @given(PAGES)
 def test_a_page_is_what_it_was(page: Page) -> None:
-    page.encoded["sse"] = b"of another process"
+    page.encoded["sse"] = b"cached by another process"
     sent = pb.Page.FromString(streams_wire.page_of(page).SerializeToString())
     found = convert.page_of(codec.page(sent))
     assert found.bodies == page.bodies
@@ -275,24 +274,24 @@ def test_a_page_is_what_it_was(page: Page) -> None:
 
 
 @given(st.lists(st.builds(Described, WORDS, TYPES, OFFSETS, OFFSETS, st.booleans(), TTLS, ENDS), max_size=3))
-def test_what_is_known_of_a_stream_is_what_it_was(found: list[Described]) -> None:
-    listed = pb.ListResponse.FromString(streams_wire.list_of(found, 3).SerializeToString())
-    assert [convert.described_of(each.path, each) for each in codec.listed(listed)] == found
-    for each in found:
-        head = pb.HeadResponse.FromString(streams_wire.head_of(each).SerializeToString())
-        assert convert.described_of(each.path, codec.head(head)) == each
+def test_what_is_known_of_a_stream_is_what_it_was(infos: list[Described]) -> None:
+    listed = pb.ListResponse.FromString(streams_wire.list_of(infos, 3).SerializeToString())
+    assert [convert.described_of(stream.path, stream) for stream in codec.listed(listed)] == infos
+    for info in infos:
+        head = pb.HeadResponse.FromString(streams_wire.head_of(info).SerializeToString())
+        assert convert.described_of(info.path, codec.head(head)) == info
 
 
-# --- Commands: what HTTP clients ask is asked of the node.
+# --- Commands reach the node unchanged.
 
 JSON = st.recursive(
     st.sampled_from([b"1", b"-0.0e7", b'"a,b]"', b"null", b'"\\ud800"', b"{}", b'{"a" : [1,{"b":2}] }', b"[]"]),
-    lambda inner: st.lists(inner, max_size=3).map(lambda each: b" [ " + b" , ".join(each) + b" ]\n"),
+    lambda inner: st.lists(inner, max_size=3).map(lambda items: b" [ " + b" , ".join(items) + b" ]\n"),
 )
 
 
 def body_of(content_type: str | None) -> st.SearchStrategy[bytes]:
-    """A body as it is stored."""
+    """Return a strategy for bodies in their stored form."""
     if content_type is not None and is_json(content_type):
         return JSON.map(lambda sent: record(sent, content_type)).filter(bool)
     return st.binary(min_size=1)
@@ -329,7 +328,7 @@ def commands(draw: st.DrawFn) -> Append | Create:
 
 
 def arrived(request: pb.CreateRequest, source_type: str) -> Create:
-    """At a node that a gateway asks."""
+    """Decode a gateway's create request as a node does."""
     fork, owner = streams_wire.fork_of(request, Limits()), streams_wire.owner_of(request) or None
     return streams_wire.create_of(request, fork, source_type, owner, Limits())
 
@@ -347,7 +346,7 @@ def test_what_is_asked_arrives(command: Append | Create, source_type: str) -> No
 
 @given(TYPES, JSON)
 def test_the_body_of_a_fork_whose_source_was_not_found_is_as_it_was_sent(source_type: str, body: bytes) -> None:
-    """The node looks again, and takes it for what its source is by then."""
+    """The node looks up the source again and interprets the body by the source's current content type."""
     command = Create("s", None, None, None, False, body, Fork("source", None, 0))
     made = codec.create(convert.create_of(command))
     taken = Create("s", source_type, None, None, False, record(body, source_type), command.fork)

@@ -1,4 +1,4 @@
-"""What clients are told through a stand-alone gateway is what a node tells them, to the byte."""
+"""Tests that a standalone gateway's HTTP responses are byte-for-byte identical to a node's."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -20,7 +20,7 @@ SCRIPTS = scripts(test_protocol_scripts.__file__, "*.http.txt")
 
 
 class Behind(World):
-    """A node whose application is that of a gateway in front of it."""
+    """A test world whose HTTP application belongs to a gateway in front of the node."""
 
     gateway: Gateway
 
@@ -33,7 +33,7 @@ async def behind_a_gateway(limits: Limits) -> Behind:
 
 
 async def both(script: Callable[[World], Awaitable[T]]) -> tuple[T, T]:
-    """What it makes of a node, and of a gateway."""
+    """Run a script against a node and against a gateway, and return both results."""
     world = await behind_a_gateway(Limits())
     try:
         return await script(await started()), await script(world)
@@ -43,7 +43,7 @@ async def both(script: Callable[[World], Awaitable[T]]) -> tuple[T, T]:
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.name.partition(".")[0])
 def test_http(path: Path) -> None:
-    """The scripts of a node, as they are."""
+    """A node's protocol scripts pass unchanged against a gateway."""
     with asyncio.Runner(loop_factory=JumpingLoop) as runner:
         begun: list[Behind] = []
 
@@ -61,10 +61,10 @@ def test_http(path: Path) -> None:
 
 
 @pytest.mark.parametrize("content_type", ["text/plain", "application/json"])
-@pytest.mark.parametrize("source", ["there", "missing", "deleted"])
-@pytest.mark.parametrize("asked_type", ["", "content-type: application/json", "content-type: text/plain"])
-def test_a_fork_with_a_body(source: str, content_type: str, asked_type: str) -> None:
-    """Of which type the body is the source decides, which may not be there."""
+@pytest.mark.parametrize("source", ["existing", "missing", "deleted"])
+@pytest.mark.parametrize("type_header", ["", "content-type: application/json", "content-type: text/plain"])
+def test_a_fork_with_a_body(source: str, content_type: str, type_header: str) -> None:
+    """The body's content type comes from the source stream, which may not exist."""
 
     async def told(world: World) -> str:
         if source != "missing":
@@ -72,7 +72,7 @@ def test_a_fork_with_a_body(source: str, content_type: str, asked_type: str) -> 
         if source == "deleted":
             await ask(world, "PUT /v1/stream/other\nstream-forked-from: /v1/stream/source\n\n")
             await ask(world, "DELETE /v1/stream/source")
-        headers = "\n".join(filter(None, ["stream-forked-from: /v1/stream/source", asked_type]))
+        headers = "\n".join(filter(None, ["stream-forked-from: /v1/stream/source", type_header]))
         made = await ask(world, f"PUT /v1/stream/fork\n{headers}\n\n[2, 3]")
         read = await ask(world, "GET /v1/stream/fork?offset=-1")
         return f"{asgi.shown(made)}\n{asgi.shown(read)}"

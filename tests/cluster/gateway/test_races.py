@@ -1,4 +1,4 @@
-"""Readers of one stream while it is written, deleted and closed, and while everything on the way is late or breaks."""
+"""Randomized tests of live readers racing with appends, deletes, closes, network delays and aborted calls."""
 
 import asyncio
 from random import Random
@@ -16,17 +16,17 @@ RACES, STEPS = 10, 40
 
 
 class Race:
-    """Whatever happens at whatever time: nobody misses anything, and nobody is left waiting."""
+    """One random schedule. It checks that no reader misses data or waits forever."""
 
     def __init__(self, gateway: Gateway, chance: Random) -> None:
         self.gateway, self.chance = gateway, chance
         self.local = gateway.world.streams
         self.written: dict[str, bytes] = {}
-        """By stream."""
+        """The appended data, by stream ID."""
         self.stream = ""
         self.watchers: list[Watcher] = []
         self.counter = 0
-        # Mostly at once, sometimes late: what is sent on two calls arrives in any order.
+        # Delay a third of the messages, so that messages on different calls arrive in any order.
         late_s = chance.choice([0.001, 0.05, 0.5])
         gateway.node.delay = lambda: chance.choice([0.0, 0.0, late_s]) * chance.random()
 
@@ -74,7 +74,7 @@ class Race:
         self.gateway.node.break_off()
 
     async def away(self) -> None:
-        """For less than the time after which readers are sent away, and long enough there for the next attempt."""
+        """Disconnect the node for less than the readers' timeout, then leave time for the tailer to reconnect."""
         self.gateway.node.reaches = False
         self.gateway.node.break_off()
         await asyncio.sleep(self.chance.random() * 3)
@@ -89,7 +89,7 @@ class Race:
             assert not isinstance(watcher.ended, ClusterError), watcher.ended
             written = self.written.get(watcher.stream, b"")
             if watcher.ended is None:
-                assert watcher.stream == self.stream, "the stream is gone, and it waits"
+                assert watcher.stream == self.stream, "reader is still waiting on a deleted stream"
                 assert watcher.got == written
             else:
                 assert written.startswith(watcher.got)

@@ -1,4 +1,4 @@
-"""The races of ``test_races`` as HTTP clients see them: SSE, and long-polls one after the other."""
+"""The randomized schedules of ``test_races``, with SSE and long-poll clients as the readers."""
 
 import asyncio
 from dataclasses import replace
@@ -14,13 +14,13 @@ from tests.support.virtual_time_node import simulate, started
 
 
 class Client:
-    """Reads the stream from its start, until it is told that there is no more."""
+    """An HTTP client that reads the stream from its start until it is closed or deleted."""
 
     def __init__(self, race: "HttpRace") -> None:
         self.race = race
         self.got = b""
         self.deletes = race.deletes
-        """How many there had been when it began."""
+        """Number of deletions before this client started."""
         self.was_there = race.present
         self.before = race.written[race.stream] if race.present else b""
         self.ended = ""
@@ -30,7 +30,7 @@ class Client:
         raise NotImplementedError
 
     async def finished(self, exchange: Exchange) -> None:
-        """Its answer is there, or this client has left."""
+        """Wait until the response is complete or this client is cancelled."""
         assert exchange._task is not None
         try:
             await asyncio.wait({exchange._task})
@@ -43,14 +43,14 @@ class Client:
         await asyncio.wait({self.task})
 
     def absent(self) -> None:
-        """It was told that there is no such stream, or no more."""
-        assert not self.was_there or self.race.deletes > self.deletes, "it was there all the time"
+        """Handle a 404 or 410 response."""
+        assert not self.was_there or self.race.deletes > self.deletes, "an existing stream was reported as missing"
         self.ended = "absent"
 
     def up_to_date(self) -> None:
-        """It was told, for the first time, that it has read all."""
+        """Handle the first response that reports the client as up to date."""
         if self.race.deletes == self.deletes and self.was_there:
-            assert self.got.startswith(self.before), "what had been acknowledged before it asked"
+            assert self.got.startswith(self.before), "missed data that was acknowledged before the read started"
 
     def check(self) -> None:
         assert not self.task.done() or self.task.cancelled() or self.task.result() is None
@@ -59,7 +59,7 @@ class Client:
         all_of_it = [written for written in self.race.written.values() if written.startswith(self.got)]
         assert all_of_it, self.got
         if not self.ended:
-            assert self.race.present, "the stream is gone, and it waits"
+            assert self.race.present, "client is still waiting on a deleted stream"
             assert self.got == self.race.written[self.race.stream]
         elif self.ended == "closed":
             assert self.got in all_of_it
@@ -77,8 +77,8 @@ class Sse(Client):
         if control(self.exchange).get("streamClosed"):
             self.ended = "closed"
         else:
-            assert self.race.deletes > self.deletes, "it ended for nothing"
-            self.ended = "cut off"
+            assert self.race.deletes > self.deletes, "SSE response ended although the stream was not deleted"
+            self.ended = "deleted"
 
     def check(self) -> None:
         told = False

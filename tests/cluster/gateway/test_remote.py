@@ -1,4 +1,4 @@
-"""``api.Streams`` elsewhere: what is asked for once, in which order, how much at a time, and how failures are told."""
+"""Tests of the remote stream service: read coalescing, write order, admission limits and error reporting."""
 
 import asyncio
 import inspect
@@ -54,7 +54,7 @@ def test_the_same_read_is_asked_once_for_all_who_ask_while_it_waits() -> None:
 
 
 def test_nobody_gets_what_was_read_before_he_asked() -> None:
-    """Something may have been stored in between, and he may know."""
+    """A read that is already in flight could miss a write that the caller has seen acknowledged."""
 
     async def script(gateway: Gateway) -> None:
         gateway.node.delay_of["reply to Read"] = 1
@@ -74,7 +74,7 @@ def test_nobody_gets_what_was_read_before_he_asked() -> None:
 
 
 def test_who_asks_in_the_turn_in_which_an_answer_comes_gets_his_own() -> None:
-    """Wherever in that turn: the read is over, and those who wait for the next have not begun it."""
+    """Cover every loop iteration between the end of one read and the start of the queued one."""
 
     async def script(gateway: Gateway) -> None:
         for turns in range(12):
@@ -262,11 +262,11 @@ def test_what_breaks_is_sent_again_where_that_does_no_harm() -> None:
     play(script)
 
 
-# --- What is told when something fails: all of it, at once or later.
+# --- Every failure is reported, whether it is synchronous or asynchronous.
 
 
 class Gives:
-    """A transport that answers this."""
+    """A transport that returns a fixed result for every create."""
 
     def __init__(self, made: CreateResult) -> None:
         self.made = made
@@ -276,7 +276,7 @@ class Gives:
 
 
 class Fails:
-    """A transport that raises, at once or later."""
+    """A transport that fails every call, either synchronously or after a delay."""
 
     def __init__(self, what: Any, *, at_once: bool) -> None:
         self.what, self.at_once = what, at_once
@@ -308,10 +308,10 @@ class Fails:
 
 def _error(kind: type[errors.DurableStreamError]) -> errors.DurableStreamError:
     if kind is errors.ForkSourceError:
-        return errors.ForkSourceError("said", "source_deleted")
+        return errors.ForkSourceError("message", "source_deleted")
     if issubclass(kind, errors._AtOffset):
-        return kind("said", str(START))  # type: ignore[call-arg]
-    return kind("said")
+        return kind("message", str(START))  # type: ignore[call-arg]
+    return kind("message")
 
 
 KINDS = [
@@ -326,12 +326,12 @@ WRITES: list[Callable[[RemoteStreams], Any]] = [
 ]
 
 
-@pytest.mark.parametrize("at_once", [False, True])
+@pytest.mark.parametrize("synchronous", [False, True])
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_every_error_is_told(kind: type[errors.DurableStreamError], at_once: bool) -> None:
+def test_every_error_is_told(kind: type[errors.DurableStreamError], synchronous: bool) -> None:
     async def main() -> None:
         error = _error(kind)
-        streams = RemoteStreams(Fails(error, at_once=at_once), Limits())  # type: ignore[arg-type]
+        streams = RemoteStreams(Fails(error, at_once=synchronous), Limits())  # type: ignore[arg-type]
         for write in WRITES:
             told: list[Told] = []
             try:
@@ -362,7 +362,7 @@ def test_who_asked_twice_is_not_told_that_the_stream_has_his_content(body: bytes
         streams = RemoteStreams(Gives(made), Limits())  # type: ignore[arg-type]
         told = streams.create(Create("s", TEXT, None, None, False, body, None))
         if body and existed:
-            with pytest.raises(OutcomeUnknown, match="by others"):
+            with pytest.raises(OutcomeUnknown, match="another client may have created it"):
                 await told
         else:
             assert (await told).existed is existed  # type: ignore[union-attr]
@@ -371,31 +371,38 @@ def test_who_asked_twice_is_not_told_that_the_stream_has_his_content(body: bytes
 
 
 @pytest.mark.parametrize(
-    "what",
+    "failure",
     [
         asyncio.CancelledError(),
-        ValueError("what"),
-        AioRpcError(grpc.StatusCode.INTERNAL, Metadata(), Metadata(), "what"),
+        ValueError("injected failure"),
+        AioRpcError(grpc.StatusCode.INTERNAL, Metadata(), Metadata(), "injected failure"),
         AppendResult("no offset"),
         CreateResult(False, TEXT, "", False, None, None),
-        errors.StreamClosedError("closed, who knows where"),
+        errors.StreamClosedError("closed at an unknown offset"),
     ],
-    ids=["cancelled", "a fault", "of gRPC", "no offset", "an empty offset", "an error without its offset"],
+    ids=[
+        "cancelled",
+        "unexpected exception",
+        "raw gRPC error",
+        "invalid offset",
+        "empty offset",
+        "error without offset",
+    ],
 )
-def test_nobody_is_left_without_an_answer(what: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_nobody_is_left_without_an_answer(failure: Any, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        streams = RemoteStreams(Fails(what, at_once=False), Limits())  # type: ignore[arg-type]
+        streams = RemoteStreams(Fails(failure, at_once=False), Limits())  # type: ignore[arg-type]
         for write in WRITES:
-            with pytest.raises(OutcomeUnknown, match="it may or may not be stored"):
+            with pytest.raises(OutcomeUnknown, match="may or may not have been stored"):
                 await asyncio.wait_for(write(streams), 5)
         assert (streams.waiting, streams.inflight_bytes) == (0, 0)
 
     simulate(main)
-    assert caplog.text.count("a write failed") == len(WRITES)
+    assert caplog.messages.count("forwarded write failed unexpectedly") == len(WRITES)
 
 
 def test_a_producers_first_batch_that_a_node_may_have_stored_before_is_unknown() -> None:
-    """Else the client took it for another run's, and sent it again in an epoch of its own."""
+    """Otherwise the client would attribute the duplicate to an earlier run and resend the batch in a new epoch."""
 
     async def script(gateway: Gateway) -> None:
         for seq, told in ((0, OutcomeUnknown), (1, Appended)):

@@ -1,4 +1,4 @@
-"""The newest pages of a stream, against a model of it: whoever reads them reads the stream, and nothing else."""
+"""Tests of the tail cache, including a model test that compares every cached page with the stream's contents."""
 
 import copy
 from dataclasses import dataclass, field
@@ -18,7 +18,7 @@ BODIES = [b"\r", b"\n", b"a\r", b"\nb", b"cd", b"efghij"]
 
 @dataclass
 class Stream:
-    """What a node has: appends, and the offset behind each."""
+    """A model of a stream on a node: its appends and the offset after each."""
 
     name: str
     generation: int
@@ -33,7 +33,7 @@ class Stream:
         self.ends.append(Offset(self.generation, self.ends[-1].position + len(body)))
 
     def page(self, at: Offset, max_bytes: int | None) -> Page:
-        """As ``runtime.service``."""
+        """Return the page that a node would serve at this offset."""
         first = last = self.ends.index(at)
         size = 0
         while last < len(self.bodies):
@@ -68,12 +68,12 @@ class Reader:
     stream: Stream
     at: Offset
     behind: bool = False
-    """It was told that there is more."""
+    """Whether the reader's last page was not up to date."""
     ended: bool = False
 
 
 class Reading:
-    """An upstream read brings pages when it likes; readers read what came, and ask the node for what is not known."""
+    """A random interleaving of writes, upstream pages and reads. Readers fall back to the node on a cache miss."""
 
     def __init__(self, chance: Random) -> None:
         self.chance = chance
@@ -81,11 +81,11 @@ class Reading:
         self.stream = Stream("1", 1, chance.choice(["text/plain", "Text/CSV; a=b", "x/y"]))
         self.streams = {"1": self.stream}
         self.follows: Offset | None = None
-        """Where the upstream read goes on; None: it is broken, or has not begun."""
+        """The next offset of the upstream read, or None if it has failed or not started."""
         self.was_up_to_date = False
         self.readers: list[Reader] = []
         self.given: list[tuple[Page, Page]] = []
-        """Each page as it was given out, and as it was then."""
+        """Each page that the cache returned, with a deep copy made at that time."""
 
     def run(self) -> None:
         steps = {self.append: 6, self.come: 6, self.read: 12, self.arrive: 2, self.keep: 1, self.change: 1}
@@ -96,22 +96,22 @@ class Reading:
     def most(self) -> int | None:
         return self.chance.choice([None, self.chance.randint(1, 12)])
 
-    # --- What writers do.
+    # --- Writer actions.
 
     def append(self) -> None:
         for _ in range(0 if self.stream.closed else self.chance.randint(1, 4)):
             self.stream.append(self.chance.choice(BODIES))
 
     def change(self) -> None:
-        match self.chance.choice(["era", "era", "close", "last", "replace", "break"]):
-            case "era":  # A restore: offsets are of another generation from here on.
+        match self.chance.choice(["restore", "restore", "close", "last", "replace", "break"]):
+            case "restore":  # Later offsets belong to a new generation.
                 self.stream.generation += 1
             case "close":
                 self.stream.closed = True
             case "last":
                 self.append()
                 self.stream.closed = True
-            case "replace":  # Deleted, and created again; the upstream read ends with that.
+            case "replace":  # Delete and recreate the stream, which ends the upstream read.
                 number = len(self.streams) + 1
                 self.stream = Stream(str(number), self.stream.generation + 1, self.stream.content_type)
                 self.streams[self.stream.name] = self.stream
@@ -119,13 +119,13 @@ class Reading:
             case "break":
                 self.follows = None
 
-    # --- What the upstream read does.
+    # --- Upstream actions.
 
     def come(self) -> None:
-        """The next page, if there is news (``runtime.follows``)."""
+        """Deliver the next page if the stream has changed, as a node's Follow call does."""
         if self.follows is None:
             self.follows = self.recent.end or self.stream.ends[-1]
-            if self.follows not in self.stream.ends:  # 410: what is known is of no use.
+            if self.follows not in self.stream.ends:  # The node would return 410, so the cache is invalid.
                 self.recent.forget()
                 self.follows = self.stream.ends[-1]
             self.was_up_to_date = False
@@ -140,7 +140,7 @@ class Reading:
         self.recent.keep(most)
         assert self.recent.size <= most
 
-    # --- What readers do.
+    # --- Reader actions.
 
     def arrive(self) -> None:
         reader = Reader(self.stream, self.chance.choice(self.stream.ends))
@@ -160,17 +160,17 @@ class Reading:
             page = self.stream.page(reader.at, most)
             self.recent.hear(page)
         else:
-            reader.ended = True  # 410.
+            reader.ended = True  # The node would return 410.
             return
         reader.ended = page.closed or page.stream != reader.stream.name
         if page.stream == reader.stream.name:
             reader.at, reader.behind = page.next, not page.up_to_date
 
     def _check(self, page: Page, reader: Reader, most: int | None) -> None:
-        """Of what was kept."""
+        """Check a page from the cache against the model."""
         history = self.streams[page.stream]
         assert page.start == reader.at
-        assert page.stream == reader.stream.name, "offsets name the stream"
+        assert page.stream == reader.stream.name, "page belongs to a different stream"
         first, last = history.ends.index(page.start), history.ends.index(page.next)
         assert page.bodies == history.bodies[first:last]
         assert page.after_cr == (bool(page.bodies) and history.follows_cr(first))
@@ -179,17 +179,17 @@ class Reading:
         end = self.recent.end
         assert end is not None
         if page.up_to_date:
-            assert page.next == end, "more is here"
-            assert page.bodies or not reader.behind, "it was told that there is more"
+            assert page.next == end, "page is marked up to date, but the cache has more data"
+            assert page.bodies or not reader.behind, "got an empty page after a page that was not up to date"
         assert not page.closed or (history.closed and page.next == history.ends[-1] and page.up_to_date)
         last = self.recent.at(end, None)
-        assert page.closed or page.next != end or last is None or not last.closed, "nobody else will tell it"
+        assert page.closed or page.next != end or last is None or not last.closed, "last page is not marked closed"
         form = f"{page.start}{page.next}{page.bodies}{page.up_to_date}{page.closed}{page.after_cr}".encode()
         assert page.encoded.setdefault("form", form) == form
         self.given.append((page, copy.deepcopy(page)))
 
     def end(self) -> None:
-        """Everything arrives at last, and what was given out is what it was."""
+        """Let every reader catch up, then check that no returned page was mutated."""
         while self.follows != self.stream.ends[-1] or self.recent.end != self.follows:
             self.come()
         for reader in self.readers:
@@ -209,7 +209,7 @@ def test_whoever_reads_reads_the_stream(first: int) -> None:
 
 
 class Body(bytes):
-    """Bytes that are missed when they go."""
+    """A bytes subclass that counts its live instances."""
 
     kept = 0
 
@@ -222,7 +222,7 @@ class Body(bytes):
 
 
 def test_what_is_not_counted_is_not_kept() -> None:
-    """The newest page is there in two ways, and only one of them was bounded."""
+    """Regression test: the cache referenced the newest page twice, and only one reference was evicted."""
     recent, stream = Recent(), Stream("1", 1, "x/y")
     for _ in range(3):
         stream.append(Body(b"0123456789"))
@@ -233,7 +233,7 @@ def test_what_is_not_counted_is_not_kept() -> None:
     assert (Body.kept, recent.size) == (2, 20)
     recent.keep(0)
     assert (Body.kept, recent.size) == (0, 0)
-    assert recent.end == stream.ends[-1], "where it goes on is still known"
+    assert recent.end == stream.ends[-1], "the end offset must survive eviction"
     recent.forget()
     assert (recent.end, recent.ttl_s) == (None, None)
 
@@ -281,14 +281,14 @@ def test_pages_that_do_not_adjoin_are_no_stream() -> None:
     recent, stream = Recent(), of(b"one", b"two", b"three")
     first, second, third = (stream.page(end, 1) for end in stream.ends[:3])
     recent.add(first)
-    assert recent.add(third), "it begins anew"
+    assert recent.add(third), "a gap must reset the cache and notify readers"
     assert (recent.at(first.start, None), recent.size) == (None, 5)
     recent.add(replace(second, stream="2", start=third.next, next=Offset(1, 14)))
     assert (recent.at(third.start, None), recent.size) == (None, 3)
 
 
 def test_who_reads_another_stream_asks_the_node() -> None:
-    """All streams that are at a path one after the other begin at one offset; two forks of one source share more."""
+    """Successive streams at one path share the start offset, and two forks of one source share further offsets."""
     recent, stream = Recent(), of(b"one")
     recent.add(stream.page(START, None))
     end = stream.ends[-1]

@@ -1,4 +1,4 @@
-"""One upstream read for each stream that is followed: how it begins, breaks, goes on and ends, and what it keeps."""
+"""Tests of tailers: sharing, reconnection, stream lifecycle, lingering and cache limits."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -24,7 +24,7 @@ from tests.cluster.gateway.harness import append, close, create, delete, gone, p
 from tests.cluster.gateway.readers import Watcher
 from tests.support.virtual_time_node import settle, simulate
 
-# --- One for all.
+# --- Sharing.
 
 
 def test_however_many_read_one_stream_it_is_read_once() -> None:
@@ -39,7 +39,7 @@ def test_however_many_read_one_stream_it_is_read_once() -> None:
         assert (gateway.node.asked["Follow"], gateway.node.asked["Read"] - reads) == (1, 0)
         assert len(gateway.streams.tails) == 1
         pages = {id(page) for each in watchers for page in each.pages if page.bodies}
-        assert len(pages) == 1 + 1 + 20, "what was encoded for one is there for all"
+        assert len(pages) == 1 + 1 + 20, "readers must share page objects, and with them the cached encodings"
         await gone(*watchers)
 
     play(script)
@@ -58,7 +58,7 @@ def test_each_stream_has_its_own() -> None:
     play(script)
 
 
-# --- It breaks, and goes on.
+# --- Reconnection.
 
 
 def test_it_goes_on_where_it_was() -> None:
@@ -152,7 +152,7 @@ def test_a_token_that_is_refused_is_said_and_tried_again() -> None:
         gateway.node.break_off()
         await asyncio.sleep(1)
         assert isinstance(watcher.ended, Unavailable)
-        assert "does not take this gateway's token" in str(watcher.ended)
+        assert "rejected this gateway's token" in str(watcher.ended)
         gateway.node.Follow = follow  # type: ignore[method-assign]
         (again,) = await watched(gateway)
         await asyncio.sleep(1.5)
@@ -176,7 +176,7 @@ def _raising(error: Exception) -> Any:
     return lambda *_, **__: Call()
 
 
-# --- What becomes of its stream.
+# --- Stream lifecycle.
 
 
 def test_readers_of_a_closed_stream_are_told_and_nothing_is_left() -> None:
@@ -218,7 +218,7 @@ def test_readers_of_a_stream_that_is_deleted_are_told() -> None:
 
 @pytest.mark.parametrize("before", [b"", b"before"])
 def test_another_stream_in_its_place_is_not_taken_for_it(before: bytes) -> None:
-    """Both empty, they end at one offset."""
+    """If both streams are empty, they have the same tail offset."""
 
     async def script(gateway: Gateway) -> None:
         await append(gateway, before) if before else None
@@ -227,11 +227,11 @@ def test_another_stream_in_its_place_is_not_taken_for_it(before: bytes) -> None:
         await delete(gateway)
         await create(gateway)
         (other,) = await watched(gateway)
-        await append(gateway, b"of the other")
+        await append(gateway, b"new stream")
         await asyncio.sleep(3)
         assert watcher.ended is not None
         assert watcher.got == before
-        assert (other.got, other.ended) == (b"of the other", None)
+        assert (other.got, other.ended) == (b"new stream", None)
         await gone(other)
 
     play(script)
@@ -253,7 +253,7 @@ def test_a_stream_that_is_created_while_somebody_asks() -> None:
 
 
 def test_who_finds_another_stream_where_one_was_closed_is_told_what_comes_there() -> None:
-    """He registered with the upstream read of the closed one, which ended while he read."""
+    """The reader registered with the closed stream's tailer, whose upstream read ended during the first read."""
 
     async def script(gateway: Gateway) -> None:
         await close(gateway)
@@ -288,7 +288,7 @@ def test_a_closed_stream_that_somebody_is_slow_to_leave_is_not_read_in_a_loop() 
     play(script)
 
 
-# --- It stays for a while.
+# --- Lingering.
 
 
 def test_the_next_reader_finds_it() -> None:
@@ -305,7 +305,7 @@ def test_the_next_reader_finds_it() -> None:
 
 
 def test_of_many_none_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who asks for one stream after the other has no call open for each."""
+    """A client that reads many streams in sequence does not leave an open call for each."""
     monkeypatch.setattr(tailer, "MANY", 20)
 
     async def script(gateway: Gateway) -> None:
@@ -322,7 +322,7 @@ def test_it_renews_no_window_once_nobody_reads() -> None:
         await create(gateway, "t", ttl_s=4)
         (watcher,) = await watched(gateway, path="t")
         await asyncio.sleep(20)
-        assert watcher.ended is None, "an open read renews it"
+        assert watcher.ended is None, "an open read must renew the TTL"
         await gone(watcher)
         assert len(gateway.streams.tails) == 0
         await asyncio.sleep(6)
@@ -332,13 +332,13 @@ def test_it_renews_no_window_once_nobody_reads() -> None:
 
 
 def test_who_leaves_twice_ends_no_other_reader() -> None:
-    """One who read what was closed here before leaves late: the one that is here now does not know him."""
+    """A reader of an earlier, closed stream may unregister late, when the path has a new tailer."""
 
     async def script(gateway: Gateway) -> None:
         kept = gateway.streams.tails
         await gone(*await watched(gateway))
         await asyncio.sleep(5)
-        kept.remove("s", "somebody")
+        kept.remove("s", "unknown reader")
         (watcher,) = await watched(gateway)
         await asyncio.sleep(LINGER_S)
         assert len(kept) == 1
@@ -350,7 +350,7 @@ def test_who_leaves_twice_ends_no_other_reader() -> None:
     play(script)
 
 
-# --- What it keeps.
+# --- Cache limits.
 
 
 def test_all_of_them_keep_no_more_than_they_may() -> None:
@@ -368,7 +368,7 @@ def test_all_of_them_keep_no_more_than_they_may() -> None:
             for _ in range(3):
                 await append(gateway, b"x" * MIB, path)
                 await settle()
-            sizes = {each: kept.of(each).recent.size for each in paths}  # type: ignore[union-attr]
+            sizes = {name: kept.of(name).recent.size for name in paths}  # type: ignore[union-attr]
             assert sum(sizes.values()) == kept._size <= most
             assert sizes[path] == TAIL_BYTES
         full = [path for path in paths if sizes[path]]
@@ -376,8 +376,9 @@ def test_all_of_them_keep_no_more_than_they_may() -> None:
         for path in (full[0], paths[0]):
             await append(gateway, b"x" * MIB, path)
             await settle()
-        sizes = {each: kept.of(each).recent.size for each in paths}  # type: ignore[union-attr]
-        assert [path for path in paths if not sizes[path]] == [*paths[1 : -len(full)], full[1]], "the longest ago"
+        sizes = {name: kept.of(name).recent.size for name in paths}  # type: ignore[union-attr]
+        evicted = [path for path in paths if not sizes[path]]
+        assert evicted == [*paths[1 : -len(full)], full[1]], "the least recently updated cache must be evicted"
         assert {len(each.got) for each in watchers} == {3 * MIB, 4 * MIB}
         await gone(*watchers)
 
@@ -393,17 +394,17 @@ def test_an_append_that_is_larger_than_what_one_keeps_is_read_all_the_same() -> 
         await settle()
         assert {each.got[-2:] for each in watchers} == {b"xy"}
         assert gateway.streams.tails._size == 1
-        assert gateway.node.asked["Read"] <= 2 + 4, "for all of them together"
+        assert gateway.node.asked["Read"] <= 2 + 4, "the readers must share their upstream reads"
         await gone(*watchers)
 
     play(script)
 
 
-# --- What should not be.
+# --- Unexpected input.
 
 
 class Odd:
-    """A transport whose pages are what a test says; each call of ``follow`` has the next ones."""
+    """A transport whose successive ``follow`` calls yield or raise the scripted items."""
 
     def __init__(self, *calls: list[Any]) -> None:
         self.calls = list(calls)
@@ -424,15 +425,20 @@ GOOD = Page((b"x",), f"{1:016d}_{0:016d}", f"{1:016d}_{1:016d}", True, False, "t
 
 
 @pytest.mark.parametrize(
-    "odd",
-    [replace(GOOD, next_offset="what"), ValueError("what"), broken_off(), errors.OverloadedError("too many calls")],
-    ids=["no offset", "a fault", "of gRPC", "overloaded"],
+    "failure",
+    [
+        replace(GOOD, next_offset="invalid"),
+        ValueError("injected failure"),
+        broken_off(),
+        errors.OverloadedError("too many calls"),
+    ],
+    ids=["invalid offset", "unexpected exception", "raw gRPC error", "overloaded"],
 )
-def test_nothing_that_comes_leaves_readers_behind(odd: Any, caplog: pytest.LogCaptureFixture) -> None:
-    """A tail that died would still be there, and its readers would wait for it."""
+def test_nothing_that_comes_leaves_readers_behind(failure: Any, caplog: pytest.LogCaptureFixture) -> None:
+    """A tailer whose task died would stay in the pool, and its readers would wait forever."""
 
     async def main() -> None:
-        transport = Odd([GOOD, odd], [GOOD])
+        transport = Odd([GOOD, failure], [GOOD])
         all_of_them = Tails(transport, MIB)  # type: ignore[arg-type]
         wakes = []
         all_of_them.register("s", "reader", lambda: wakes.append(1))
