@@ -200,20 +200,20 @@ profile: dev $(VENV)/.bench ## Profile the CPU of a leader and a follower under 
 	@$(REQUIRE) wrk=wrk perf=linux-perf
 	$(BIN)/python -m benchmarks.profile $(ARGS)
 
-soak: node ## Track disk, memory and latency for 10 GB of writes with retention; 11 minutes (ARGS=--help)
+bench-soak: node ## Track disk, memory and latency for 10 GB of writes with retention; 11 minutes (ARGS=--help)
 	$(BIN)/python -m benchmarks.scenarios.soak $(ARGS)
 
-growth: dev $(VENV)/.bench ## Scale to a million streams, 11,000 readers, 20 GB; two hours (ARGS="--rows 1 2 --share 0.1")
+bench-scale: dev $(VENV)/.bench ## Scale to a million streams, 11,000 readers, 20 GB; two hours (ARGS="--rows 1 2 --share 0.1")
 	@$(REQUIRE) $(BENCH_PROGRAMS)
 	$(BIN)/python -m benchmarks.scale $(ARGS)
 
-behind: dev ## Measure a follower that catches up on 2 GB during 1,000 appends/s (ARGS="--megabytes 100")
+bench-catch-up: dev ## Measure a follower that catches up on 2 GB during 1,000 appends/s (ARGS="--megabytes 100")
 	$(BIN)/python -m benchmarks.scenarios.follower_catch_up $(ARGS)
 
-backup: dev ## Measure a 20 GB backup during 1,000 appends/s (ARGS="--megabytes 500")
+bench-backup: dev ## Measure a 20 GB backup during 1,000 appends/s (ARGS="--megabytes 500")
 	$(BIN)/python -m benchmarks.scenarios.backup $(ARGS)
 
-long: dev ## Track log and disk size over 10 million appends to three nodes, then restart (ARGS="--appends 500000")
+bench-endurance: dev ## Track log and disk size over 10 million appends to three nodes, then restart (ARGS="--appends 500000")
 	$(BIN)/python -m benchmarks.scenarios.endurance $(ARGS)
 
 ##@ Build

@@ -1,4 +1,4 @@
-"""python -m benchmarks: the table of README.md."""
+"""Entry point of ``python -m benchmarks``, which produces the main table in README.md."""
 
 import sys
 

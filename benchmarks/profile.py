@@ -1,8 +1,8 @@
-"""python -m benchmarks.profile: where the processor's time goes while appends are stored.
+"""Profile the CPU use of a leader and a follower under append load.
 
-Starts one node or three, appends to the leader, and looks at the leader and at one follower: with py-spy, which names
-functions (and writes a flame graph), and with perf, if it is here, which knows what is below Python. A round is one
-append of each connection, or as many records as a producer has under way.
+The profiler starts one or three nodes and appends to the leader. It samples Python functions with py-spy, which also
+writes flame graphs, and native code with perf, if that is installed. A round is one append per connection, or one full
+window of a producer's records.
 """
 
 import argparse
@@ -31,7 +31,7 @@ LINE = re.compile(r":\d+\)")
 
 
 def used(pid: int) -> tuple[float, int]:
-    """Processor seconds, and how often its threads were switched."""
+    """Return a process's CPU time in seconds and its number of context switches."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     switches = 0
     for status in Path(f"/proc/{pid}/task").glob("*/status"):
@@ -40,7 +40,7 @@ def used(pid: int) -> tuple[float, int]:
 
 
 def top(stacks: Path, rows: int) -> str:
-    """The functions that hold the interpreter most, with what they call and alone, in percent."""
+    """Format the functions that hold the GIL longest, with their total and self time in percent."""
     whole: Counter[str] = Counter()
     alone: Counter[str] = Counter()
     for line in stacks.read_text().splitlines():
@@ -50,24 +50,24 @@ def top(stacks: Path, rows: int) -> str:
         for frame in set(frames):
             whole[frame] += int(samples)
     total = max(1, alone.total())
-    found = [f"{'whole':>7} {'alone':>7}  function"]
+    found = [f"{'total':>7} {'self':>7}  function"]
     for frame, count in whole.most_common(rows):
         found.append(f"{100 * count / total:6.1f}% {100 * alone[frame] / total:6.1f}%  {frame}")
     return "\n".join(found)
 
 
 def below(data: Path, rows: int) -> str:
-    """What perf has to say, by thread and library."""
+    """Format the top of perf's report, grouped by thread and shared library."""
     command = ["perf", "report", "-i", str(data), "--no-children", "-g", "none", "--sort", "comm,dso"]
     said = subprocess.run(command, capture_output=True, text=True, check=False).stdout
     return "\n".join([line for line in said.splitlines() if line.strip() and not line.startswith("#")][:rows])
 
 
 def watchers(pid: int, place: Path, name: str, seconds: int) -> list[subprocess.Popen[bytes]]:
-    """Everything that looks at a process, for so long."""
+    """Start py-spy and, if available, perf on a process for the given duration."""
     spy = shutil.which("py-spy", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     if spy is None:
-        raise SystemExit("py-spy is not here: pip install --group bench")
+        raise SystemExit("py-spy is not installed; run: pip install --group bench")
     common = [spy, "record", "-p", str(pid), "-r", str(HERTZ), "-d", str(seconds), "--gil", "--nonblocking"]
     commands = [
         [*common, "-f", "raw", "-o", f"{place}/{name}.txt"],
@@ -83,7 +83,7 @@ def watchers(pid: int, place: Path, name: str, seconds: int) -> list[subprocess.
 
 @contextlib.contextmanager
 def loading(cluster: LocalCluster, kind: str, at_once: int) -> Iterator[Callable[[int], float]]:
-    """What appends for so many seconds, and says how many rounds that were."""
+    """Yield a function that runs the load for a number of seconds and returns the number of rounds completed."""
     leader = leader_of(cluster)
     if kind == "producer":
         with contextlib.closing(Producing(cluster, None)) as producing:
@@ -95,17 +95,21 @@ def loading(cluster: LocalCluster, kind: str, at_once: int) -> Iterator[Callable
     else:
         leader.create(f"{STREAM}0", "text/plain")
         words = [f"/v1/stream/{STREAM}", "1"]
-        yield lambda seconds: wrk([leader.server.url], "append.lua", words, at_once, seconds)["good"] / at_once
+        yield lambda seconds: wrk([leader.server.url], "append.lua", words, at_once, seconds)["succeeded"] / at_once
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.profile", description=__doc__)
-    parser.add_argument("--nodes", type=int, choices=(1, 3), default=3, help="(default %(default)s)")
+    parser.add_argument("--nodes", type=int, choices=(1, 3), default=3, help="cluster size (default %(default)s)")
     loads = ("wrk", "producer", "long-poll")
-    parser.add_argument("--load", choices=loads, default="wrk", help="as rows 1 to 4, 6, and 11 (default %(default)s)")
-    parser.add_argument("--connections", type=int, default=32, help="or records under way (default %(default)s)")
-    parser.add_argument("--seconds", type=int, default=5, help="(default %(default)s)")
-    parser.add_argument("--rows", type=int, default=40, help="functions that are shown (default %(default)s)")
+    parser.add_argument(
+        "--load", choices=loads, default="wrk", help="workload of rows 1-4, row 6 or row 11 (default %(default)s)"
+    )
+    parser.add_argument(
+        "--connections", type=int, default=32, help="connections, or producer records in flight (default %(default)s)"
+    )
+    parser.add_argument("--seconds", type=int, default=5, help="duration of the measurement (default %(default)s)")
+    parser.add_argument("--rows", type=int, default=40, help="number of functions to show (default %(default)s)")
     options = parser.parse_args()
     place = CACHE / f"{datetime.datetime.now(datetime.UTC):%Y%m%dT%H%M%SZ}"
     place.mkdir(parents=True)
@@ -114,14 +118,16 @@ def main() -> int:
         cluster = stack.enter_context(running_cluster(folder=folder / "nodes", nodes=options.nodes))
         load = stack.enter_context(loading(cluster, options.load, options.connections))
         load(2)
-        pids = cluster.pids | ({} if options.load == "wrk" else {"the load": os.getpid()})
+        pids = cluster.pids | ({} if options.load == "wrk" else {"load generator": os.getpid()})
         before = {name: used(pid) for name, pid in pids.items()}
         rounds = load(options.seconds)
         print(f"{rounds / options.seconds:,.0f} rounds/s")
         for name, pid in pids.items():
             seconds, switches = (now - then for now, then in zip(used(pid), before[name], strict=True))
-            role = " leads" if name == cluster.leader() else " follows" if name in cluster.names else ""
-            print(f"{name}{role}: {1000 * seconds / rounds:.2f} ms and {switches / rounds:.0f} switches a round")
+            role = " (leader)" if name == cluster.leader() else " (follower)" if name in cluster.names else ""
+            print(
+                f"{name}{role}: {1000 * seconds / rounds:.2f} ms CPU, {switches / rounds:.0f} context switches per round"
+            )
         follower = next((name for name in cluster.names if name != cluster.leader()), None)
         watched = {"leader": cluster.pids[cluster.leader()]}
         watched |= {"follower": cluster.pids[follower]} if follower is not None else {}
@@ -130,7 +136,7 @@ def main() -> int:
         for each in watching:
             each.wait(60)
     for name in watched:
-        print(f"\n{name}, while it holds the interpreter:\n{top(place / f'{name}.txt', options.rows)}")
+        print(f"\n{name}, while holding the GIL:\n{top(place / f'{name}.txt', options.rows)}")
         if (place / f"{name}.perf").exists():
             print(f"\n{name}, by thread and library:\n{below(place / f'{name}.perf', 12)}")
     print(f"\nflame graphs are in {place.relative_to(ROOT)}")

@@ -1,7 +1,8 @@
-"""python -m benchmarks.abuse: memory, other clients' latencies and what was cut, before, during and after each attack.
+"""Measure a node's memory, client latency and rejections before, during and after each attack.
 
-Each attack meets a node that was just started on the same data: what malloc keeps of one attack is not hidden from the
-next. Ratios are within one such run. Loopback only; the attack ends early when the node has grown by --ceiling.
+Each attack targets a newly started node with the same data, so that memory which malloc retains from one attack cannot
+hide the cost of the next. Latency ratios compare values from the same run. All traffic uses loopback. An attack ends
+early if the node's memory grows by more than --ceiling.
 """
 
 import argparse
@@ -24,11 +25,11 @@ from benchmarks.abuse.wire import Client, get, post
 from tests.support.server_process import ROOT, Server, running
 
 SETTLED = 1.5
-"""Of the quiet p99: what counts as recovered."""
+"""The node has recovered when its append p99 is at most this multiple of the baseline p99."""
 
 
 class Child:
-    """A process of the attack, spoken to by lines."""
+    """A helper process that reads lines on standard input and responds with lines of JSON."""
 
     def __init__(self, module: str, *words: str) -> None:
         command = [sys.executable, "-m", f"benchmarks.abuse.{module}", *words]
@@ -43,7 +44,7 @@ class Child:
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         if not line:
-            raise RuntimeError(f"{self.process.args!r} ended with {self.process.wait(20)}")
+            raise RuntimeError(f"{self.process.args!r} exited with status {self.process.wait(20)}")
         return json.loads(line)
 
     def ask(self) -> Any:
@@ -51,7 +52,7 @@ class Child:
         return self.hear()
 
     def end(self) -> Any:
-        """Close its input; what it says to that."""
+        """Close the process's input, wait for it to exit, and return its final report."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         self.process.stdin.close()
@@ -67,7 +68,7 @@ class Child:
 
 
 class Writer(threading.Thread):
-    """Appends to the hot stream, at the same pace before, during and after."""
+    """A thread that appends to the hot stream at a constant rate before, during and after the attack."""
 
     def __init__(self, port: int, size: int, rate: float) -> None:
         super().__init__(daemon=True)
@@ -90,17 +91,21 @@ class Writer(threading.Thread):
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.abuse", description=__doc__)
-    parser.add_argument("--readers", type=int, default=500, help="hostile readers; twice as many half-open requests")
-    parser.add_argument("--seconds", type=float, default=15.0, help="of each attack (default 15)")
-    parser.add_argument("--quiet", type=float, default=6.0, help="seconds of the measurement before it (default 6)")
-    parser.add_argument("--ceiling", type=float, default=2000.0, help="MB of growth that end an attack (default 2000)")
-    parser.add_argument("--only", nargs="+", help="only these attacks")
-    parser.add_argument("--out", type=Path, help="a JSON file for all that was seen")
+    parser.add_argument(
+        "--readers", type=int, default=500, help="number of hostile readers; there are twice as many half-open requests"
+    )
+    parser.add_argument("--seconds", type=float, default=15.0, help="duration of each attack (default 15)")
+    parser.add_argument("--quiet", type=float, default=6.0, help="seconds of baseline before each attack (default 6)")
+    parser.add_argument(
+        "--ceiling", type=float, default=2000.0, help="memory growth in MB that aborts an attack (default 2000)"
+    )
+    parser.add_argument("--only", nargs="+", help="run only these attacks")
+    parser.add_argument("--out", type=Path, help="write all results to this JSON file")
     return parser.parse_args()
 
 
 def make(port: int, *paths: str) -> None:
-    """Make empty streams."""
+    """Create empty streams."""
     client = Client(port)
     for path in paths:
         kind = "application/octet-stream" if path == s.LARGE else "text/plain"
@@ -109,7 +114,7 @@ def make(port: int, *paths: str) -> None:
 
 
 def fill(port: int) -> str:
-    """Make the streams; answers the generation that their offsets begin with."""
+    """Create and fill the streams. Return the generation prefix of their offsets."""
     make(port, s.PAGES, s.SMALL, s.LARGE, s.HOT, s.CALM)
     client = Client(port)
     for path, appends, size in ((s.PAGES, s.PAGE_APPENDS, s.PAGE_BYTES), (s.SMALL, s.SMALL_APPENDS, s.SMALL_BYTES)):
@@ -127,7 +132,7 @@ def fill(port: int) -> str:
 
 
 def warm(port: int) -> None:
-    """Read everything once, so that no cache of the store grows later."""
+    """Read all data once, so that the storage caches do not grow during the attack."""
     client = Client(port)
     for path in (s.PAGES, s.SMALL, s.LARGE):
         at, done = s.START, False
@@ -212,7 +217,7 @@ def run(server: Server, name: str, groups: list[s.Group], options: argparse.Name
 
 
 def recover(bystander: Child, quiet: dict[str, Any], left: float) -> tuple[dict[str, Any], float]:
-    """Seconds until an append is as quick as before, looked at each half second; and what was seen then."""
+    """Poll twice a second until append latency recovers. Return the last report and the elapsed seconds."""
     while True:
         time.sleep(0.5)
         after = bystander.ask()
@@ -225,7 +230,7 @@ def recover(bystander: Child, quiet: dict[str, Any], left: float) -> tuple[dict[
 def show(rows: list[Row]) -> None:
     heads = [
         "attack",
-        "grew MB",
+        "growth MB",
         "end",
         "after",
         "kernel",
@@ -235,8 +240,8 @@ def show(rows: list[Row]) -> None:
         "p99",
         "delivery p50",
         "p99",
-        "worst ms",
-        "back s",
+        "max ms",
+        "recovery s",
     ]
     print("\n" + " ".join(f"{head:>11}" for head in heads))
     for row in rows:
@@ -263,7 +268,7 @@ def show(rows: list[Row]) -> None:
         }
         refused = {key: int(count) for key, count in row.refused.items() if count}
         failed = row.attack["failed"]
-        print(f"{row.name}: quiet p50/p99 ms {q}; refused {refused}; failed {failed}; attackers {row.attackers}")
+        print(f"{row.name}: baseline p50/p99 ms {q}; rejected {refused}; failed {failed}; attackers {row.attackers}")
 
 
 @contextlib.contextmanager

@@ -1,8 +1,10 @@
-"""python -m benchmarks.abuse.attackers PORT: the attack, as JSON on standard input; ends with its input.
+"""The attacking process. Usage: python -m benchmarks.abuse.attackers PORT
 
-The plan is a list of groups: ``{"kind": ..., "count": ..., ...}``, see ``KINDS``. Everything is done from one epoll
-loop, slowly: what an attack costs its victim is measured, not how fast one Python process sends. A connection that the
-victim ends is opened again after ``AGAIN``. Prints how often each group was cut and what it was answered.
+It reads a plan as one line of JSON from standard input, and attacks until that input is closed. The plan contains a
+list of groups, ``{"kind": ..., "count": ..., ...}``; see ``KINDS``. One epoll loop drives all connections at a low
+rate, because the benchmark measures the cost to the server, not the speed of a Python sender. A connection that the
+server closes is reopened after ``AGAIN``. On exit, the process prints each group's counts of disconnects and response
+statuses.
 """
 
 import collections
@@ -20,7 +22,7 @@ from typing import Any
 from benchmarks.abuse.wire import HOST, get
 
 AGAIN = 1.0
-"""Seconds until a connection that was ended is opened again."""
+"""Delay before a closed connection is reopened."""
 SMALL_BUFFER = 4096
 POST = b"POST /v1/stream/attack/none HTTP/1.1\r\nhost: a\r\ncontent-type: text/plain\r\n"
 KIND_HEADS = {
@@ -46,12 +48,12 @@ class Group:
         self.count: int = plan["count"]
         self.targets: list[list[str]] = plan.get("targets", [])
         self.every_s: float = plan.get("every_s", 0.0)
-        """A reader takes one byte, a sender sends one, so often; never when 0."""
+        """Interval at which a connection reads or sends a single byte; 0 means never."""
         self.counts: collections.Counter[str] = collections.Counter()
 
 
 class One:
-    """One hostile connection."""
+    """A hostile connection."""
 
     def __init__(self, group: Group, number: int) -> None:
         self.group, self.number = group, number
@@ -88,7 +90,7 @@ class One:
             self.out = self.out[sent:]
 
     def look(self) -> bool:
-        """Take an answer, if this kind does; False when the connection has ended."""
+        """Read from the socket and count the response's status. Return False if the server closed the connection."""
         data = self.socket.recv(65536)
         if data and not self.answered:
             self.answered = True
@@ -96,7 +98,7 @@ class One:
         return bool(data)
 
     def drip(self) -> None:
-        """The byte that keeps it alive."""
+        """Send or read a single byte to keep the connection alive."""
         if self.reads:
             if not self.out:
                 self.socket.send(DRIP.get(self.group.kind, b"") or b"")
@@ -111,7 +113,7 @@ class Attack:
         self.poll = select.epoll()
         self.open: dict[int, One] = {}
         self.due: list[tuple[float, int, int, One]] = []
-        """When, a number that makes it unique, the life of that connection that gets a byte (0: open it), and which."""
+        """A heap of (due time, tie-breaker, connection generation, connection). Generation 0 means "connect"."""
         self.order = 0
         ones = [One(group, number) for group in self.groups for number in range(group.count)]
         random.Random(1).shuffle(ones)
@@ -159,11 +161,11 @@ class Attack:
                 if not one.out:
                     self.poll.modify(one.socket.fileno(), select.EPOLLRDHUP | (select.EPOLLIN if one.reads else 0))
             if event & select.EPOLLIN and not one.look():
-                self.end(one, "ended")
+                self.end(one, "closed")
             elif event & (select.EPOLLHUP | select.EPOLLERR | select.EPOLLRDHUP):
-                self.end(one, "cut" if event & select.EPOLLERR else "ended")
+                self.end(one, "reset" if event & select.EPOLLERR else "closed")
         except OSError:
-            self.end(one, "cut")
+            self.end(one, "reset")
 
     def act(self, one: One, life: int) -> None:
         try:
@@ -176,14 +178,14 @@ class Attack:
             pass
         except OSError:
             if life:
-                self.end(one, "cut")
+                self.end(one, "reset")
             else:
-                one.group.counts["refused"] += 1
+                one.group.counts["connect_failed"] += 1
                 self.later(time.monotonic() + AGAIN, one)
 
 
 def main() -> int:
-    os.nice(19)  # They would have machines of their own: what they take of this one's processor is not their attack.
+    os.nice(19)  # Real attackers would run on other machines, so their CPU use must not count as part of the attack.
     plans = json.loads(sys.stdin.readline())
     attack = Attack(int(sys.argv[1]), plans["groups"], plans["ramp_s"])
     attack.run()

@@ -1,7 +1,10 @@
-"""python -m benchmarks.abuse.control_client PORT CALM HOT: a client that behaves, and what it waits for.
+"""A well-behaved client that measures its latencies during an attack.
 
-Every PERIOD it appends to CALM, reads that append back, appends a mark to HOT and waits until its own SSE reader of HOT
-has it. For each line on standard input it prints, in milliseconds, what it saw since the line before.
+Usage: python -m benchmarks.abuse.control_client PORT CONTROL_STREAM HOT_STREAM
+
+Every ``PERIOD``, it appends to the control stream, reads that append back, appends a marker to the hot stream and waits
+for its own SSE reader to receive the marker. For each line on standard input, it prints the latencies since the
+previous line, in milliseconds.
 """
 
 import json
@@ -18,7 +21,7 @@ KINDS = ("append", "read", "delivery")
 
 
 class Tail:
-    """An SSE reader of one stream that looks for marks; it comes back whenever its response ends."""
+    """An SSE reader of one stream that looks for markers. The caller reopens it when its response ends."""
 
     def __init__(self, port: int, path: str) -> None:
         self.port, self.path = port, path
@@ -34,10 +37,10 @@ class Tail:
         while b"upToDate" not in self.seen:
             self.take(LIMIT)
             if self.socket is None:
-                raise EOFError(f"{self.path} cannot be tailed: {self.seen[:200]!r}")
+                raise EOFError(f"cannot open an SSE read of {self.path}: received {self.seen[:200]!r}")
 
     def take(self, limit: float) -> None:
-        """Read what is there; keep the end, where a mark may be half."""
+        """Read the available data. Keep the end of the previous data, which may hold the start of a marker."""
         assert self.socket is not None
         if not select.select([self.socket], [], [], limit)[0]:
             return
@@ -65,7 +68,7 @@ class Bystander:
         if status == 204:
             status, _, found = self._timed("read", get(self.calm, f"offset={self.at}"))
             if status == 200 and not found.startswith(body[:8]):
-                raise RuntimeError(f"read {found[:20]!r} where {body[:8]!r} was appended")
+                raise RuntimeError(f"read returned {found[:20]!r}, expected the prefix {body[:8]!r}")
             self.at = headers["stream-next-offset"]
         if self.tail.socket is None:
             self.tail.open()
@@ -77,7 +80,7 @@ class Bystander:
             return
         while mark not in self.tail.seen:
             if self.tail.socket is None or time.perf_counter() - begun > LIMIT:
-                return  # The minute of this response is over: the next one comes after the mark.
+                return  # The SSE response reached its 60 s lifetime. The next one starts after the marker.
             self.tail.take(LIMIT)
         self.times.setdefault("delivery", []).append(time.perf_counter() - begun)
 

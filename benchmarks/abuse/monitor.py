@@ -1,4 +1,4 @@
-"""What an attack does to the node: its memory, the kernel's memory for sockets, and what it says that it refused."""
+"""Monitoring of an attacked node: its memory, the kernel's socket memory, and its rejection metrics."""
 
 import re
 import threading
@@ -18,7 +18,7 @@ ANSWERED = re.compile(
 
 
 class Memory(threading.Thread):
-    """Samples a process: anonymous resident memory (what it has allocated), and the pages of all TCP sockets here."""
+    """A thread that samples a process's anonymous resident memory and this machine's TCP socket memory, in MB."""
 
     def __init__(self, pid: int, ceiling_mb: float) -> None:
         super().__init__(daemon=True)
@@ -27,7 +27,7 @@ class Memory(threading.Thread):
         self.now = self.peak = self.resident = 0.0
         self.kernel = self.kernel_peak = 0.0
         self.burst = threading.Event()
-        """More than the ceiling: the attack must end before this machine does."""
+        """Set when memory exceeds the ceiling. The attack must then stop before the machine runs out of memory."""
         self._done = threading.Event()
 
     def run(self) -> None:
@@ -60,7 +60,7 @@ class Memory(threading.Thread):
 
 
 def refusals(server: Server) -> dict[str, float]:
-    """Connections refused or cut, by reason, and requests answered with an error, by status."""
+    """Return the counts of rejected or dropped connections by reason, and of error responses by method and status."""
     with urllib.request.urlopen(f"{server.ops_url}/metrics", timeout=20) as answer:
         text = answer.read().decode()
     found = {reason: float(count) for reason, count in REFUSED.findall(text)}

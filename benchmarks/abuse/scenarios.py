@@ -1,18 +1,18 @@
-"""The attacks, by name: groups of hostile connections, and what the writer of the hot stream does meanwhile."""
+"""The attack scenarios by name: their groups of hostile connections and the write load on the hot stream."""
 
 from typing import Any
 
 PAGES, PAGE_APPENDS, PAGE_BYTES = "attack/pages", 24_000, 1_000
 SMALL, SMALL_APPENDS, SMALL_BYTES = "attack/small", 60_000, 100
 LARGE, LARGE_APPENDS, LARGE_BYTES = "attack/large", 5, 16 * 1024 * 1024
-HOT, CALM = "attack/hot", "attack/calm"
+HOT, CALM = "attack/hot", "attack/control"
 START = "-1"
 
 Group = dict[str, Any]
 
 
 def offsets(generation: str, size: int, appends: int, count: int) -> list[str]:
-    """So many different places in a stream of equal appends, in its first two thirds."""
+    """Return ``count`` distinct offsets in the first two thirds of a stream of equally sized appends."""
     step = max(1, appends * 2 // 3 // count)
     return [START, *(f"{generation}_{size * step * number:016d}" for number in range(1, count))]
 
@@ -22,7 +22,7 @@ def readers(name: str, count: int, targets: list[list[str]], every_s: float = 0.
 
 
 def everywhere(path: str, places: list[str]) -> list[list[str]]:
-    """Catch-up and SSE in turn, each at another place."""
+    """Return one read target per offset, alternating between catch-up and SSE reads."""
     modes = ("", "&live=sse")
     return [[path, f"offset={place}{modes[number % 2]}"] for number, place in enumerate(places)]
 
@@ -33,7 +33,7 @@ def half_open(count: int) -> list[Group]:
 
 
 def all_scenarios(count: int, generation: str) -> dict[str, list[Group]]:
-    """``count`` is the number of readers: 500 in the acceptance."""
+    """Return every scenario for ``count`` hostile readers. The acceptance test uses 500."""
     same = [[PAGES, "offset=-1"], [PAGES, "offset=-1&live=sse"], [PAGES, "offset=-1&live=long-poll"]]
     hot = [[HOT, "offset=now&live=sse"]]
     pages = everywhere(PAGES, offsets(generation, PAGE_BYTES, PAGE_APPENDS, count))
@@ -41,7 +41,7 @@ def all_scenarios(count: int, generation: str) -> dict[str, list[Group]]:
     large = everywhere(LARGE, offsets(generation, LARGE_BYTES, LARGE_APPENDS, LARGE_APPENDS)) * 2
     heads = [{"kind": "huge-head", "count": 8}]
     return {
-        "nobody": [],
+        "baseline": [],
         "hot-100B": [readers("hot-100B", count, hot)],
         "hot-10kB": [readers("hot-10kB", count, hot)],
         "same-page": [readers("same-page", count, same)],
@@ -66,4 +66,4 @@ def all_scenarios(count: int, generation: str) -> dict[str, list[Group]]:
 
 
 WRITES = {"hot-100B": (100, 20), "hot-10kB": (10_000, 20), "acceptance": (10_000, 20), "all": (10_000, 20)}
-"""Bytes and appends a second of the hot stream's writer; else one of 100 bytes a second, so that it stays warm."""
+"""The hot stream's load by scenario, as (bytes, appends per second). Others keep it warm with (100, 1)."""

@@ -1,4 +1,4 @@
-"""Requests and answers on a blocking socket, as small as they can be: a client here must not be what is measured."""
+"""A minimal blocking HTTP/1.1 client, so that client overhead does not distort the measurements."""
 
 import socket
 
@@ -25,7 +25,7 @@ def post(path: str, body: bytes, method: str = "POST", kind: str = "text/plain")
 
 
 class Client:
-    """One connection, opened again when it has ended; one request at a time."""
+    """A keep-alive connection that sends one request at a time and reconnects when necessary."""
 
     def __init__(self, port: int) -> None:
         self.port = port
@@ -33,7 +33,7 @@ class Client:
         self.buffer = b""
 
     def ask(self, request: bytes) -> tuple[int, dict[str, str], bytes]:
-        """Status, headers and body. Asks once more when a connection that was kept turns out to be closed."""
+        """Send a request and return its status, headers and body. Retry once if a reused connection was closed."""
         for attempt in (1, 2):
             fresh = self.socket is None
             try:
@@ -46,7 +46,7 @@ class Client:
         raise AssertionError
 
     def open(self) -> socket.socket:
-        """Connect, unless that is done."""
+        """Return the socket, connecting first if necessary."""
         if self.socket is None:
             self.socket, self.buffer = dial(self.port), b""
         return self.socket

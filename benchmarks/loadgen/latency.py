@@ -1,4 +1,4 @@
-"""How long a reader waits for what is appended: by long-poll on an idle server, and of many SSE readers at a pace."""
+"""Append-to-delivery latency, for one long-poll on an idle server and for many SSE readers at a fixed rate."""
 
 import asyncio
 import json
@@ -14,11 +14,11 @@ from tests.robustness.crash.wire import Connection
 
 KIND = {"content-type": "text/plain"}
 PAUSE_S = 0.02
-"""Between two appends: the server is idle when each comes."""
+"""Pause before each append, so that the server is idle when it arrives."""
 
 
 async def _woken(write_port: int, read_port: int, path: str, seconds: float) -> list[float]:
-    """From before each append until a long-poll that waited has it, in seconds."""
+    """Return the seconds from the start of each append until a waiting long-poll returns it."""
     writer, reader = Connection("127.0.0.1", write_port), Connection("127.0.0.1", read_port)
     target = f"/v1/stream/{path}"
     await writer.request("PUT", target, KIND)
@@ -33,7 +33,7 @@ async def _woken(write_port: int, read_port: int, path: str, seconds: float) -> 
         answer = await waiting
         taken.append(time.perf_counter() - begun)
         if answer.status != 200 or (await appending).status != 204:
-            raise LoadError(f"a long-poll was answered {answer.status}")
+            raise LoadError(f"long-poll or its append failed; the long-poll returned HTTP {answer.status}")
         offset = answer.offset
     writer.close()
     reader.close()
@@ -41,16 +41,16 @@ async def _woken(write_port: int, read_port: int, path: str, seconds: float) -> 
 
 
 def woken(write_port: int, read_port: int, path: str, seconds: float) -> dict[str, float]:
-    """Append to delivery, one reader that waits: milliseconds."""
+    """Measure the append-to-delivery latency of one waiting long-poll, in milliseconds."""
     taken = sorted(asyncio.run(_woken(write_port, read_port, path, seconds)))
     median = statistics.median(taken) * 1e3
     return {"rate": median, "p50_ms": median, "p99_ms": taken[int(len(taken) * 0.99)] * 1e3, "appends": len(taken)}
 
 
 def paced(contender: Contender, path: str, readers: int, per_second: float, seconds: float) -> dict[str, float]:
-    """Many SSE readers, appends at a pace: how late each delivery was, milliseconds.
+    """Measure the delivery latency of many SSE readers at a fixed append rate, in milliseconds.
 
-    Each message has the time at which it was sent: both processes read the same clock.
+    Each message carries its send time. The writer and the reader process use the same monotonic clock.
     """
     contender.create(path, "text/plain")
     messages = max(1, round(per_second * seconds))
@@ -66,7 +66,7 @@ def paced(contender: Contender, path: str, readers: int, per_second: float, seco
     try:
         assert child.stdout is not None
         if not child.stdout.readline().startswith("ready"):
-            raise LoadError("the readers are not ready")
+            raise LoadError("SSE readers failed to connect")
         due = time.monotonic()
         for _ in range(messages):
             time.sleep(max(0.0, due - time.monotonic()))
@@ -76,7 +76,7 @@ def paced(contender: Contender, path: str, readers: int, per_second: float, seco
             answer = connection.getresponse()
             answer.read()
             if answer.status != 204:
-                raise LoadError(f"{contender.name}: an append was answered {answer.status}")
+                raise LoadError(f"{contender.name}: append failed with HTTP {answer.status}")
         result = json.loads(child.stdout.readline().removeprefix("result "))
         child.wait(30)
     finally:

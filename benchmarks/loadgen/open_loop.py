@@ -1,4 +1,4 @@
-"""Appends at a steady pace, whatever becomes of them: one that is late waits in a queue here, and counts in full."""
+"""An open-loop load generator. Latency includes client-side queueing, which avoids coordinated omission."""
 
 import asyncio
 import math
@@ -16,9 +16,9 @@ KIND = {"content-type": "application/octet-stream"}
 
 
 class Pace:
-    """So many appends a second to one node while the block lasts, at most ``total``.
+    """A generator that sends appends to one node at a fixed rate, up to ``total``, while ``running()`` is active.
 
-    ``make`` says where the next one goes, and what it is.
+    ``make`` maps an append's index to its request target and body.
     """
 
     def __init__(
@@ -39,32 +39,32 @@ class Pace:
         self.begin()
 
     def begin(self) -> None:
-        """What is measured counts from now on."""
+        """Start a new measurement interval."""
         self._begun = self.last = time.monotonic()
         self.stall_s = 0.0
         self.taken_ms: list[float] = []
 
     async def settle(self) -> None:
-        """Wait until no append is overdue, and begin: what other load has held up is not to count for what comes.
+        """Wait for the backlog to drain, then start a new interval, so that earlier load does not affect it.
 
         Raises:
-            LoadError: the node does not keep the pace.
+            LoadError: The node cannot sustain the rate.
         """
         deadline = time.monotonic() + SETTLE_S
         while not self._due.empty():
             if time.monotonic() > deadline:
-                raise LoadError(f"{self._due.qsize()} appends are overdue after {SETTLE_S:.0f} s: lower --rate")
+                raise LoadError(f"{self._due.qsize()} appends are still queued after {SETTLE_S:.0f} s; lower --rate")
             await asyncio.sleep(0.1)
         self.begin()
 
     @property
     def acked_per_s(self) -> float:
-        """Since it was begun."""
+        """Acknowledged appends per second in the current interval."""
         return len(self.taken_ms) / (time.monotonic() - self._begun)
 
     @property
     def stalled_s(self) -> float:
-        """The longest time without an acknowledgement, also one that is not over."""
+        """The longest gap between acknowledgements in the current interval, including the ongoing gap."""
         return max(self.stall_s, time.monotonic() - self.last)
 
     async def _send(self) -> None:
@@ -73,7 +73,7 @@ class Pace:
             due, target, body = await self._due.get()
             answer = await connection.request("POST", target, self._kind, body)
             if answer.status != 204:
-                raise LoadError(f"an append was answered {answer.status}: {answer.body[:200]!r}")
+                raise LoadError(f"append failed with HTTP {answer.status}: {answer.body[:200]!r}")
             now = time.monotonic()
             self.taken_ms.append((now - due) * 1000)
             self.stall_s, self.last = max(self.stall_s, now - self.last), now

@@ -1,4 +1,4 @@
-"""Many requests in little time: several travel together on each connection."""
+"""A bulk load generator that pipelines several HTTP requests on each connection."""
 
 import asyncio
 import itertools
@@ -11,7 +11,7 @@ AT_A_TIME = 16
 
 
 class Progress:
-    """How many requests were acknowledged, and how often one was refused for now."""
+    """Counts of acknowledged requests and of HTTP 429 responses."""
 
     def __init__(self) -> None:
         self.acked = 0
@@ -19,7 +19,7 @@ class Progress:
 
 
 def request(method: str, target: str, kind: str, body: bytes) -> bytes:
-    """One with a body, as it goes over the wire."""
+    """Encode an HTTP/1.1 request with a body."""
     head = f"{method} {target} HTTP/1.1\r\nhost: a\r\ncontent-type: {kind}\r\ncontent-length: {len(body)}\r\n\r\n"
     return head.encode() + body
 
@@ -27,10 +27,10 @@ def request(method: str, target: str, kind: str, body: bytes) -> bytes:
 async def send(
     port: int, requests: Iterable[bytes], connections: int, progress: Progress, at_a_time: int = AT_A_TIME
 ) -> None:
-    """Send them all; what is refused as too much (429) is sent again.
+    """Send all requests, and resend those that are rejected with HTTP 429.
 
     Raises:
-        LoadError: one was answered anything else but 201 or 204.
+        LoadError: A response had a status other than 201, 204 or 429.
     """
     left = iter(requests)
     async with asyncio.TaskGroup() as group:
@@ -51,12 +51,12 @@ async def _client(port: int, left: Iterator[bytes], progress: Progress, at_a_tim
 
 
 async def _accepted(reader: asyncio.StreamReader) -> bool:
-    """Read an answer: whether it is an acknowledgement; else it is a refusal for now."""
+    """Read one response. Return True for a success and False for HTTP 429."""
     head = await reader.readuntil(b"\r\n\r\n")
     if head.startswith((b"HTTP/1.1 204", b"HTTP/1.1 201")):
         return True
     if not head.startswith(b"HTTP/1.1 429"):
-        raise LoadError(f"a request was answered {head[:200]!r}")
+        raise LoadError(f"unexpected response: {head[:200]!r}")
     length = next(line for line in head.lower().split(b"\r\n") if line.startswith(b"content-length:"))
     await reader.readexactly(int(length.split(b":")[1]))
     return False

@@ -1,4 +1,4 @@
-"""A Producer at work: so many records under way, each sent when one before it is acknowledged."""
+"""A load generator that keeps a fixed number of records in flight on an SDK producer."""
 
 import asyncio
 import time
@@ -10,7 +10,7 @@ RECORD = b"x" * SIZE
 
 
 async def produce(producer: Producer, window: int, seconds: float) -> float:
-    """Records a second; every one is acknowledged at the end."""
+    """Produce with ``window`` records in flight, then flush. Return the acknowledged records per second."""
     under_way = stored = 0
     room = asyncio.Event()
 

@@ -1,9 +1,11 @@
-"""python -m benchmarks.loadgen.sse_readers PORT TARGET READERS MESSAGES: SSE readers on raw sockets, with epoll.
+"""A process that runs many SSE readers on raw sockets with epoll.
 
-A reader here is as cheap as Python allows, so that what is measured is the server: bytes are counted, not parsed.
-Each message holds one mark; with --late the time of sending (steady) and a semicolon follow it, and how late it came is
-told. With --streams N, the readers share so many: {} in the target is the number of one. Prints `ready` when every
-reader has its response head, then `result {...}`.
+Usage: python -m benchmarks.loadgen.sse_readers PORT TARGET READERS MESSAGES
+
+The readers count marker bytes instead of parsing events, so that the server is the bottleneck. Each message contains
+one marker. With --late, the marker is followed by the monotonic send time and a semicolon, and the result includes the
+delivery latency. With --streams N, the readers are spread over N streams, and {} in TARGET is replaced by the stream's
+index. The process prints `ready` when every reader has received its response head, and `result {...}` at the end.
 """
 
 import argparse
@@ -16,7 +18,7 @@ import time
 LIMIT = 40.0
 MARK = b"@"
 SAMPLED = 10
-"""Of so many readers, one is asked how late its messages come: to look at all would take longer than to read them."""
+"""Latency is sampled on one in this many readers. Parsing every timestamp would cost more than the reads."""
 
 
 def open_readers(port: int, target: str, count: int, streams: int) -> dict[int, socket.socket]:
@@ -35,10 +37,10 @@ def main() -> int:
     parser.add_argument("port", type=int)
     parser.add_argument("target")
     parser.add_argument("readers", type=int)
-    parser.add_argument("messages", type=int, help="that each reader gets")
-    parser.add_argument("--late", action="store_true")
+    parser.add_argument("messages", type=int, help="number of messages that each reader receives")
+    parser.add_argument("--late", action="store_true", help="measure delivery latency")
     parser.add_argument("--streams", type=int, default=1)
-    parser.add_argument("--limit", type=float, default=LIMIT, help="seconds in all")
+    parser.add_argument("--limit", type=float, default=LIMIT, help="overall timeout in seconds")
     options = parser.parse_args()
     count: int = options.readers
     late: list[float] | None = [] if options.late else None
@@ -48,8 +50,8 @@ def main() -> int:
     for number in readers:
         poll.register(number, select.EPOLLIN)
     heads = dict.fromkeys(readers, b"")
-    # ``recv`` would ask the system for so much memory each time: it kept this process busy 99 % of the time at 50,000
-    # deliveries a second, and what was late was late here.
+    # Reuse one buffer. ``recv`` would allocate 256 KiB per call, which kept this process 99 % busy at 50,000 deliveries
+    # per second and made it the source of the measured latency.
     room = memoryview(bytearray(1 << 18))
     delivered, wanted, ended, said = 0, count * options.messages, 0.0, False
     cpu = 0.0
@@ -57,7 +59,7 @@ def main() -> int:
         for number, _ in poll.poll(left):
             data = bytes(room[: readers[number].recv_into(room)])
             if not data:
-                print(f"a reader was cut off after {delivered} messages", file=sys.stderr)
+                print(f"a reader was disconnected after {delivered} deliveries", file=sys.stderr)
                 return 1
             if number in heads:
                 heads[number] += data
@@ -72,7 +74,8 @@ def main() -> int:
             if late is not None and number % SAMPLED == 0:
                 now = time.monotonic()
                 sent = [each.partition(b";") for each in data.split(MARK)[1:]]
-                late += [now - float(when) for when, whole, _ in sent if whole]  # One may come in two pieces.
+                # Skip a timestamp that is split across reads.
+                late += [now - float(when) for when, whole, _ in sent if whole]
         ended = time.monotonic()
         if not heads and not said:
             said, cpu = True, time.process_time()

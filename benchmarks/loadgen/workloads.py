@@ -1,4 +1,4 @@
-"""The loads: appends by wrk, catch-up by one connection, and many readers of one stream."""
+"""The workloads: appends through wrk, catch-up reads on one connection, and SSE fan-out from one stream."""
 
 import asyncio
 import itertools
@@ -21,9 +21,9 @@ SIZE = 100
 MEGABYTE = 1_000_000
 MARK = b"@"
 FILLERS = 128
-"""Connections that fill a stream: with as many, appends share entries, as those of many writers do."""
+"""Connections used to fill a stream. With this many, appends share log entries as they do with many writers."""
 LARGE = 10_000
-"""Bytes; appends from that size on travel alone."""
+"""Appends of at least this many bytes are not pipelined."""
 
 
 def make_streams(contender: Contender, prefix: str, streams: int) -> None:
@@ -32,18 +32,21 @@ def make_streams(contender: Contender, prefix: str, streams: int) -> None:
 
 
 def appends(contender: Contender, prefix: str, streams: int, connections: int, seconds: float) -> Figures:
-    """Each connection waits for its answer before it sends the next append."""
+    """Run closed-loop appends, one in flight per connection, and verify that the acknowledged bytes were stored."""
     begun, syncs = _stored(contender, prefix, streams), contender.syncs()
     found = wrk([contender.server.url], "append.lua", [f"/v1/stream/{prefix}", str(streams)], connections, seconds)
-    # The reference on files answers some appends with 500 when more than 100 streams are in use: these do not count.
+    # The file-backed reference server fails some appends with HTTP 500 when more than 100 streams are in use. Those
+    # appends are not counted.
     if found["failed"] and contender.name == "ours":
         raise LoadError(f"{contender.name}: {found['failed']:.0f} appends failed")
     grown = _stored(contender, prefix, streams) - begun
-    if grown < found["good"] * SIZE:
-        raise LoadError(f"{contender.name}: {found['good']:.0f} were acknowledged, but only {grown} bytes stored")
+    if grown < found["succeeded"] * SIZE:
+        raise LoadError(
+            f"{contender.name}: {found['succeeded']:.0f} appends were acknowledged, but only {grown} bytes stored"
+        )
     now = contender.syncs()
     if syncs is not None and now is not None:
-        found |= {"syncs": now - syncs, "appends_per_sync": found["good"] / max(1, now - syncs)}
+        found |= {"syncs": now - syncs, "appends_per_sync": found["succeeded"] / max(1, now - syncs)}
     return found
 
 
@@ -52,7 +55,7 @@ def _stored(contender: Contender, prefix: str, streams: int) -> int:
 
 
 def traced_syncs(contender: Contender, prefix: str, connections: int, report: Path) -> dict[str, float] | None:
-    """How many appends shared one sync call of the operating system, counted by strace in a run of its own."""
+    """Count appends and fsync system calls with strace in a separate run. Return None if strace cannot attach."""
     assert contender.server.process is not None
     if not Tracer.available():
         return None
@@ -70,7 +73,7 @@ def traced_syncs(contender: Contender, prefix: str, connections: int, report: Pa
 
 
 def fill(contender: Contender, path: str, size: int, megabytes: int) -> None:
-    """So many megabytes, in appends of ``size`` bytes, many at a time."""
+    """Create a stream and fill it with ``megabytes`` MB of concurrent appends of ``size`` bytes each."""
     contender.create(path, "application/octet-stream")
     count = megabytes * MEGABYTE // size
     one = pipelined.request("POST", f"/v1/stream/{path}", "application/octet-stream", b"x" * size)
@@ -80,7 +83,7 @@ def fill(contender: Contender, path: str, size: int, megabytes: int) -> None:
 
 
 def catch_up(contender: Contender, path: str, megabytes: int, passes: int = 3) -> dict[str, float]:
-    """One reader reads the whole stream from its start, page by page, several times."""
+    """Measure the MB/s of one reader that pages through the whole stream ``passes`` times."""
     connection = contender.connect()
     buffer = memoryview(bytearray(MEGABYTE))
     total = 0
@@ -92,7 +95,7 @@ def catch_up(contender: Contender, path: str, megabytes: int, passes: int = 3) -
                 connection.request("GET", f"/v1/stream/{path}?offset={offset}")
                 answer = connection.getresponse()
                 if answer.status != 200:
-                    raise LoadError(f"{contender.name}: a read was answered {answer.status}")
+                    raise LoadError(f"{contender.name}: read failed with HTTP {answer.status}")
                 while count := answer.readinto(buffer):
                     total += count
                 offset, caught_up = answer.headers["stream-next-offset"], "stream-up-to-date" in answer.headers
@@ -100,12 +103,12 @@ def catch_up(contender: Contender, path: str, megabytes: int, passes: int = 3) -
         connection.close()
     seconds = time.perf_counter() - begun
     if total != passes * megabytes * MEGABYTE:
-        raise LoadError(f"{contender.name}: {total} bytes were read, {passes * megabytes} MB were stored")
+        raise LoadError(f"{contender.name}: read {total} bytes, expected {passes * megabytes} MB")
     return {"rate": total / seconds / 1e6}
 
 
 def fan_out(contender: Contender, path: str, readers: int, messages: int) -> dict[str, float]:
-    """One writer, many SSE readers in a process of their own: from the first append until every reader has them all."""
+    """Measure deliveries per second from one writer to many SSE readers, from the first append to the last delivery."""
     contender.create(path, "text/plain")
     words = [str(contender.server.ports["http"]), f"/v1/stream/{path}?offset=-1&live=sse", str(readers), str(messages)]
     child = subprocess.Popen(
@@ -125,7 +128,7 @@ def fan_out(contender: Contender, path: str, readers: int, messages: int) -> dic
             answer = connection.getresponse()
             answer.read()
             if answer.status != 204:
-                raise LoadError(f"{contender.name}: an append was answered {answer.status}")
+                raise LoadError(f"{contender.name}: append failed with HTTP {answer.status}")
         written = time.monotonic() - begun
         result = json.loads(_line(child.stdout, "result"))
         child.wait(30)
@@ -143,15 +146,15 @@ def fan_out(contender: Contender, path: str, readers: int, messages: int) -> dic
 
 
 def open_slow_reader(port: int, path: str) -> socket.socket:
-    """An SSE reader that reads nothing."""
+    """Open an SSE request whose response is never read."""
     reader = socket.create_connection((LOOPBACK, port), timeout=10)
     reader.sendall(f"GET /v1/stream/{path}?offset=-1&live=sse HTTP/1.1\r\nhost: a\r\n\r\n".encode())
     return reader
 
 
 def _line(pipe: IO[str], start: str) -> str:
-    """The readers' next line. They end by themselves in bounded time, so this needs no bound of its own."""
+    """Return the reader process's next line without its prefix. That process has a timeout, so this call needs none."""
     line = pipe.readline()
     if not line.startswith(start):
-        raise LoadError(f"the readers said {line!r}, not {start}")
+        raise LoadError(f"expected {start!r} from the SSE reader process, got {line!r}")
     return line.removeprefix(start).strip()

@@ -1,4 +1,4 @@
-"""wrk, and what its scripts print at their end."""
+"""A wrapper that runs wrk and parses the result line that its Lua scripts print."""
 
 import json
 import statistics
@@ -12,13 +12,13 @@ HERE = Path(__file__).parent / "lua"
 
 
 class LoadError(RuntimeError):
-    """A load that did not go as it must: no figure can be taken from it."""
+    """The load did not run correctly, so its measurements are invalid."""
 
 
 def wrk(
     urls: list[str], script: str, words: list[str], connections: int, seconds: float, *, threads: int = 1
 ) -> Figures:
-    """One wrk for each of ``urls``, sharing the connections, at the same time; each waits for its answers."""
+    """Run one closed-loop wrk process per URL concurrently, with the connections divided among them."""
     results: list[Figures] = []
 
     def run(url: str) -> None:
@@ -36,10 +36,10 @@ def wrk(
     for thread in waiting:
         thread.join()
     if len(results) < len(urls):
-        raise LoadError(f"wrk failed at one of {urls}")
+        raise LoadError(f"wrk failed for at least one of {urls}")
     good = sum(result["requests"] - result["failed"] for result in results)
     return {
-        "good": good,
+        "succeeded": good,
         "failed": sum(result["failed"] for result in results),
         "rate": sum((result["requests"] - result["failed"]) / (result["microseconds"] / 1e6) for result in results),
         "p50_ms": statistics.mean(result["p50"] for result in results) / 1e3,

@@ -1,4 +1,4 @@
-"""python -m benchmarks.scale."""
+"""Entry point of ``python -m benchmarks.scale``."""
 
 import sys
 

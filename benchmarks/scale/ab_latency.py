@@ -1,4 +1,7 @@
-"""An append to one node beside the same to another, in turn: what the one carries is all that differs."""
+"""An A/B comparison of append latency on a loaded node and an empty one.
+
+Appends alternate between the nodes, so that changes in the machine's speed affect both equally.
+"""
 
 import asyncio
 import statistics
@@ -10,7 +13,7 @@ from tests.robustness.crash.wire import Connection
 from tests.support.server_process import LOOPBACK, Server
 
 KIND = {"content-type": "text/plain"}
-TARGET = "/v1/stream/beside"
+TARGET = "/v1/stream/ab-latency"
 APPENDS = 2000
 
 
@@ -18,7 +21,7 @@ async def _taken_ms(connection: Connection) -> float:
     begun = time.perf_counter()
     answer = await connection.request("POST", TARGET, KIND, b"x" * 100)
     if answer.status != 204:
-        raise LoadError(f"an append was answered {answer.status}")
+        raise LoadError(f"append failed with HTTP {answer.status}")
     return (time.perf_counter() - begun) * 1000
 
 
@@ -36,7 +39,7 @@ async def _in_turn(ports: tuple[int, int], appends: int) -> list[list[float]]:
 
 
 def beside(loaded: Server, empty: Server, appends: int = APPENDS) -> Figures:
-    """``rate``: how many times as long an append takes at the first, in the median; and both in milliseconds."""
+    """Return both nodes' append latencies in milliseconds, and the ratio of their medians as ``rate``."""
     first, second = asyncio.run(_in_turn((loaded.ports["http"], empty.ports["http"]), appends))
     ours, theirs = statistics.median(first), statistics.median(second)
     return {

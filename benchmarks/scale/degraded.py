@@ -1,4 +1,4 @@
-"""Row 5: three nodes whose links lose packets, one of them with a slow disk. It takes root, as chaos does."""
+"""Row 5: three nodes with lossy links and one slow disk. Like the chaos tests, it requires root."""
 
 import asyncio
 import time
@@ -13,13 +13,13 @@ from tests.robustness.power_loss.shim import Kind, Rule, Shim
 from tests.support.server_process import ROOT
 
 LOSS_PERCENT, SYNC_MS = 5, 20.0
-"""Of packets between two nodes; and what each sync of the slow disk takes more, as a disk that turns does."""
+"""Packet loss between nodes, and the extra latency of each fsync on the slow disk, typical of a spinning disk."""
 ROUNDS, SECONDS, CONNECTIONS = 5, 10.0, 128
-TARGET = "/v1/stream/rough"
+TARGET = "/v1/stream/degraded"
 
 
 class Rough(Networks):
-    """Nodes with networks of their own, whose disks can be slow."""
+    """Nodes in separate network namespaces, with injectable packet loss and disk latency."""
 
     def make(self) -> None:
         super().make()
@@ -29,21 +29,21 @@ class Rough(Networks):
             node.extra = shim.environment() | {"PYTHONPATH": f"{node.environment()['PYTHONPATH']}:{ROOT}"}
 
     def worsen(self, slow: Node) -> None:
-        """From now on links lose packets, and one disk is slow."""
+        """Start dropping packets on all links and delaying the given node's fsyncs."""
         count = len(self.nodes)
         for at in range(count):
             self.net.drop(at, [other for other in range(count) if other != at], LOSS_PERCENT)
         self.shims[self.nodes.index(slow)].rule(Rule({Kind.SYNC}, "*.log", delay_ms=SYNC_MS))
 
     def mend(self) -> None:
-        """All is well again."""
+        """Remove all injected faults."""
         self.net.heal()
         for shim in self.shims:
             shim.clear()
 
 
 async def rounds(world: Rough, seconds: float) -> tuple[list[tuple[float, float]], int]:
-    """Appends a second when it is rough, and when all is well, in turn; and how many terms began."""
+    """Return the (degraded, healthy) appends per second of each round, and the number of elections."""
     cluster = Cluster(world.nodes, time.monotonic)
     await cluster.start()
     leader = await cluster.leader()
@@ -71,9 +71,9 @@ async def rounds(world: Rough, seconds: float) -> tuple[list[tuple[float, float]
 
 
 def measure(folder: Path, _: Path, share: float) -> Lines:
-    """Both in turn; the middle of the rounds."""
+    """Alternate between healthy and degraded conditions, and report the round with the median ratio."""
     if missing := Rough.missing():
-        raise SystemExit(f"row 5 needs networks of its own: {missing}")
+        raise SystemExit(f"row 5 requires network namespaces: {missing}")
     world = Rough(folder, 3)
     world.make()
     try:
@@ -84,6 +84,6 @@ def measure(folder: Path, _: Path, share: float) -> Lines:
                 node.kill()
         world.remove()
     ours, well = sorted(taken, key=lambda pair: pair[0] / pair[1])[ROUNDS // 2]
-    title = f"{LOSS_PERCENT} % of packets between nodes lost, syncs of one disk {SYNC_MS:.0f} ms longer"
+    title = f"{LOSS_PERCENT} % packet loss between nodes, {SYNC_MS:.0f} ms extra fsync latency on one disk"
     yield compared("5", title, "appends/s", ours, "healthy", well, 0.6)
-    yield line("5, elections", f"elections in {ROUNDS} rounds", "times", elections, most=1)
+    yield line("5, elections", f"elections in {ROUNDS} rounds", "elections", elections, most=1)

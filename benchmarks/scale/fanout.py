@@ -1,4 +1,4 @@
-"""Row 3: a hundred streams with a hundred SSE readers each, as rooms of a chat."""
+"""Row 3: 100 streams with 100 SSE readers each, like the rooms of a chat application."""
 
 import asyncio
 import json
@@ -18,15 +18,15 @@ from tests.support.server_process import Server, cpu_s, running_server
 
 STREAMS, EACH = 100, 100
 LASTS_S = 10.0
-"""Of appends."""
+"""Duration of the append phase."""
 LIMIT_S = 300.0
-"""Until all is delivered: also what is far too much is, late."""
+"""Timeout for all deliveries. It is generous, so that an overloaded node also finishes."""
 RATES = (10, 5, 2)
-"""Appends a second, to each stream: the first is what is wanted."""
+"""Appends per second and stream. The target applies to the first rate."""
 
 
 async def write(port: int, prefix: str, streams: int, per_second: int, until: subprocess.Popen[str]) -> str:
-    """Append to all of them at a pace, each message with the time at which it was due; what the readers say."""
+    """Append timestamped messages to all streams at a fixed rate, and return the reader process's result line."""
 
     def message(number: int) -> tuple[str, bytes]:
         return f"{prefix}{number % streams}", MARK + f"{time.monotonic():.6f};".encode().ljust(SIZE - 1, b"x")
@@ -37,7 +37,7 @@ async def write(port: int, prefix: str, streams: int, per_second: int, until: su
 
 
 def talk(server: Server, streams: int, each: int, per_second: int) -> Figures:
-    """How late a message comes: milliseconds; and what a delivery costs the node, microseconds."""
+    """Measure the delivery latency in milliseconds and the node's CPU time per delivery in microseconds."""
     assert server.process is not None
     port, prefix = server.ports["http"], f"/v1/stream/rooms/{per_second}/"
     made = [pipelined.request("PUT", f"{prefix}{number}", KIND["content-type"], b"") for number in range(streams)]
@@ -57,7 +57,7 @@ def talk(server: Server, streams: int, each: int, per_second: int) -> Figures:
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None
         if child.stdout.readline() != "ready\n":
-            raise LoadError("the readers were not let in")
+            raise LoadError("SSE readers failed to connect")
         before, begun = cpu_s(server.process.pid), time.monotonic()
         result = json.loads(asyncio.run(write(port, prefix, streams, per_second, child)).removeprefix("result "))
         taken = cpu_s(server.process.pid) - before
@@ -69,15 +69,15 @@ def talk(server: Server, streams: int, each: int, per_second: int) -> Figures:
         "p99_ms": result["p99_ms"],
         "deliveries_s": result["delivered"] / (result["ended"] - begun),
         "readers_cpu": result["cpu"] / (result["ended"] - begun),
-        "us_each": taken * 1e6 / result["delivered"],
+        "cpu_us_per_delivery": taken * 1e6 / result["delivered"],
     }
 
 
 def measure(folder: Path, _: Path, share: float) -> Lines:
-    """At the pace that is wanted, and below."""
+    """Measure at the target rate and at two lower rates."""
     streams = max(1, int(STREAMS * share))
     with running_server(folder=folder / "node", max_connections=str(STREAMS * EACH + 1000)) as server:
         for per_second in RATES:
-            title = f"{streams} streams x {EACH} SSE readers, {per_second} appends/s to each: p99"
+            title = f"{streams} streams x {EACH} SSE readers, {per_second} appends/s per stream: p99"
             found = talk(server, streams, EACH, per_second)
             yield line(f"3, {per_second}/s", title, "ms", found, most=100 if per_second == RATES[0] else None)

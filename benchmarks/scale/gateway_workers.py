@@ -1,4 +1,4 @@
-"""Row 6: a stand-alone gateway with two worker processes beside one with one, before the same node."""
+"""Row 6: a standalone gateway with two worker processes compared with a single worker, on the same node."""
 
 import itertools
 from pathlib import Path
@@ -19,7 +19,7 @@ SECONDS = 5.0
 
 
 def measure(folder: Path, _: Path, share: float) -> Lines:
-    """Each load through both in turn; the middle of the rounds, by what two come to beside one."""
+    """Run each workload through both gateways alternately, and report the round with the median ratio."""
     seconds, readers, number = max(1.0, SECONDS * share), max(10, int(READERS * share)), itertools.count()
 
     def reads(each: Contender) -> Figures:

@@ -1,7 +1,10 @@
-"""python -m benchmarks.scale.idle_clients PORT SSE LONG_POLLS: readers of streams to which nothing comes.
+"""A process that runs live readers of idle streams.
 
-Each has a stream of its own, ``/v1/stream/idle/NUMBER``, and reads on when its response has ended, as clients do.
-Prints `ready` when every one has been let in; ends when its standard input does, and tells how many requests that took.
+Usage: python -m benchmarks.scale.idle_clients PORT SSE_READERS LONG_POLLS
+
+Each reader has its own stream, ``/v1/stream/idle/NUMBER``, and repeats its request when the response ends, as real
+clients do. The process prints `ready` when all readers are connected. When its standard input is closed, it prints the
+number of requests and lost connections, and exits.
 """
 
 import asyncio
@@ -11,11 +14,11 @@ from typing import cast
 from tests.support.server_process import LOOPBACK
 
 AT_A_TIME = 200
-"""Connections that are being opened."""
+"""Number of connections that are opened concurrently."""
 
 
 class Idler(asyncio.Protocol):
-    """One reader."""
+    """An SSE or long-poll reader on its own connection."""
 
     requests = 0
     lost = 0
@@ -23,7 +26,7 @@ class Idler(asyncio.Protocol):
     def __init__(self, number: int, live: str, waits: asyncio.Future[None]) -> None:
         target = f"/v1/stream/idle/{number}?offset=now&live={live}"
         self._request = f"GET {target} HTTP/1.1\r\nhost: a\r\n\r\n".encode()
-        # The end of a chunked body, or a head without one (204).
+        # An SSE response ends with the last chunk. A long-poll's 204 response ends with its head.
         self._end = b"\r\n0\r\n\r\n" if live == "sse" else b"\r\n\r\n"
         self._waits = waits
         self._long_poll = live == "long-poll"
@@ -32,7 +35,7 @@ class Idler(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         self._ask()
         if self._long_poll and not self._waits.done():
-            self._waits.set_result(None)  # It is told nothing until its time is over.
+            self._waits.set_result(None)  # A long-poll receives nothing until it times out.
 
     def _ask(self) -> None:
         Idler.requests += 1
@@ -42,7 +45,7 @@ class Idler(asyncio.Protocol):
         if not self._waits.done():
             self._waits.set_result(None)
             if not data.startswith(b"HTTP/1.1 200"):
-                sys.exit(f"a reader was answered {data[:200]!r}")
+                sys.exit(f"unexpected response: {data[:200]!r}")
         if data.endswith(self._end):
             self._ask()
 
@@ -56,9 +59,11 @@ async def run(port: int, streams: int, polls: int) -> None:
 
     async def some() -> None:
         for number, live in left:
-            waits: asyncio.Future[None] = loop.create_future()
-            await loop.create_connection(lambda n=number, live=live, waits=waits: Idler(n, live, waits), LOOPBACK, port)  # type: ignore[misc]
-            await waits
+            connected: asyncio.Future[None] = loop.create_future()
+            await loop.create_connection(
+                lambda n=number, live=live, future=connected: Idler(n, live, future), LOOPBACK, port
+            )  # type: ignore[misc]
+            await connected
 
     await asyncio.gather(*(some() for _ in range(AT_A_TIME)))
     print("ready", flush=True)

@@ -1,4 +1,4 @@
-"""Row 2: ten thousand SSE readers and a thousand long-polls that wait for nothing."""
+"""Row 2: 10,000 SSE readers and 1,000 long-polls on idle streams."""
 
 import asyncio
 import subprocess
@@ -15,16 +15,16 @@ from tests.support.server_process import running_server
 
 READERS, POLLS = 10_000, 1_000
 LASTS_S = 75.0
-"""Longer than a response lasts: each reader has come back once."""
+"""Longer than the lifetime of an SSE response, so that every reader repeats its request at least once."""
 
 
 def measure(folder: Path, _: Path, share: float) -> Lines:
-    """The lines of the table."""
+    """Measure the connection rate, the memory per reader, and the effect on append latency."""
     readers, polls = int(READERS * share), int(POLLS * share)
     most = str(max(64, readers + polls + 100))
     with (
         running_server(folder=folder / "empty") as empty,
-        running_server(folder=folder / "full", max_connections=most) as full,
+        running_server(folder=folder / "loaded", max_connections=most) as full,
     ):
         requests = [
             pipelined.request("PUT", f"/v1/stream/idle/{number}", "text/plain", b"")
@@ -39,16 +39,16 @@ def measure(folder: Path, _: Path, share: float) -> Lines:
             try:
                 begun = time.monotonic()
                 if child.stdout.readline() != "ready\n":
-                    raise LoadError("the readers were not let in")
+                    raise LoadError("readers failed to connect")
                 rate = (readers + polls) / (time.monotonic() - begun)
-                yield line("2", f"{readers:,} SSE readers and {polls:,} long-polls let in", "/s", rate)
+                yield line("2", f"connection rate of {readers:,} SSE readers and {polls:,} long-polls", "/s", rate)
                 found = beside(full, empty)
                 time.sleep(max(0.0, LASTS_S - (time.monotonic() - begun)))
                 grew = full.resident_mb() - normal
-                each = {"rate": grew * 1024 / (readers + polls), "grew_mib": grew}
-                yield line("2, memory", "memory of each", "KiB", each, most=25)
-                yield line("2, append", "an append, beside one to an empty node", "times as long", found, most=1.2)
+                each = {"rate": grew * 1024 / (readers + polls), "growth_mib": grew}
+                yield line("2, memory", "memory per reader", "KiB", each, most=25)
+                yield line("2, append", "append latency relative to an empty node", "x", found, most=1.2)
             finally:
                 told = child.communicate()[0]
         if not told.endswith("lost 0\n"):
-            raise LoadError(f"readers were cut off: {told}")
+            raise LoadError(f"readers were disconnected: {told}")

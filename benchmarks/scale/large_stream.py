@@ -1,4 +1,4 @@
-"""Row 7: one stream of 20 GB: reads anywhere in it, restarts, and a second node that joins."""
+"""Row 7: random reads, restarts and the join of a second node with one 20 GB stream."""
 
 import asyncio
 import random
@@ -21,7 +21,7 @@ KIND = {"content-type": "application/octet-stream"}
 
 
 async def fill(port: int, appends: int) -> list[str]:
-    """Append what cannot be made smaller; the offsets behind each."""
+    """Append incompressible data and return the offset after each append."""
     left, offsets = iter(range(appends)), list[str]()
 
     async def client(left: Iterator[int]) -> None:
@@ -29,7 +29,7 @@ async def fill(port: int, appends: int) -> list[str]:
         for number in left:
             answer = await connection.request("POST", TARGET, KIND, random.Random(number).randbytes(APPEND_BYTES))
             if answer.status != 204:
-                raise LoadError(f"an append was answered {answer.status}: {answer.body[:200]!r}")
+                raise LoadError(f"append failed with HTTP {answer.status}: {answer.body[:200]!r}")
             offsets.append(answer.offset)
         connection.close()
 
@@ -41,14 +41,16 @@ async def fill(port: int, appends: int) -> list[str]:
 
 
 async def reads(port: int, offsets: list[str]) -> Figures:
-    """How long it takes until a page is there, whole, at offsets picked at random: milliseconds."""
+    """Measure the time to read a complete page at random offsets, in milliseconds."""
     connection, taken, size = Connection(LOOPBACK, port), list[float](), 0
     for offset in random.Random(1).choices(offsets[:-1], k=READS):
         begun = time.perf_counter()
         answer = await connection.request("GET", f"{TARGET}?offset={offset}")
         taken.append((time.perf_counter() - begun) * 1000)
         if answer.status != 200 or len(answer.body) < APPEND_BYTES:
-            raise LoadError(f"a read at {offset} was answered {answer.status}, {len(answer.body)} bytes")
+            raise LoadError(
+                f"unexpected response to a read at {offset}: HTTP {answer.status}, {len(answer.body)} bytes"
+            )
         size += len(answer.body)
     connection.close()
     taken.sort()
@@ -56,7 +58,7 @@ async def reads(port: int, offsets: list[str]) -> Figures:
 
 
 def measure(folder: Path, _: Path, share: float) -> Lines:
-    """Fill it, and look."""
+    """Fill the stream, then measure disk usage, restart time, read latency and join time."""
     appends = int(GIGABYTES * share * 1e9 / APPEND_BYTES)
     with running(Server(folder / "node")) as server:
         begun = time.monotonic()
@@ -64,10 +66,14 @@ def measure(folder: Path, _: Path, share: float) -> Lines:
         rate = appends * APPEND_BYTES / 1e6 / (time.monotonic() - begun)
         yield line("7", f"one stream of {GIGABYTES * share:g} GB, in appends of 64 KiB", "MB/s", rate)
         stored = disk_bytes(server) / (appends * APPEND_BYTES)
-        yield line("7, disk", "on disk, of bytes that cannot be made smaller", "times as much", stored)
-        yield line("7, restart", "ready again", "s", restarted_s(server))
+        yield line("7, disk", "disk usage relative to the incompressible data", "x", stored)
+        yield line("7, restart", "restart time", "s", restarted_s(server))
         yield line(
-            "7, reads", "a page from any offset, p99", "ms", asyncio.run(reads(server.ports["http"], offsets)), most=10
+            "7, reads",
+            "page read at a random offset, p99",
+            "ms",
+            asyncio.run(reads(server.ports["http"], offsets)),
+            most=10,
         )
-        yield line("7, snapshot", "a second node has all of it", "s", joined_s(server, folder / "n2"))
+        yield line("7, snapshot", "time for a second node to catch up", "s", joined_s(server, folder / "n2"))
         server.kill()

@@ -1,4 +1,4 @@
-"""Row 1: a node with a million streams: what each costs in memory, restarts, appends, and a second node that joins."""
+"""Row 1: memory per stream, restarts, append latency and the join of a second node with a million streams."""
 
 import asyncio
 import random
@@ -27,7 +27,7 @@ def path(number: int) -> str:
 
 
 async def first_reads(port: int, streams: int) -> Figures:
-    """How long the first read of a stream takes, of some picked at random."""
+    """Measure the latency of the first read of randomly chosen streams, in milliseconds."""
     connection = Connection(LOOPBACK, port)
     taken = []
     for number in random.Random(1).sample(range(streams), min(READS, streams)):
@@ -35,7 +35,7 @@ async def first_reads(port: int, streams: int) -> Figures:
         answer = await connection.request("GET", f"{path(number)}?offset=-1")
         taken.append((time.perf_counter() - begun) * 1000)
         if answer.body != BODY:
-            raise LoadError(f"stream {number} has {answer.body[:200]!r}")
+            raise LoadError(f"stream {number} has unexpected content: {answer.body[:200]!r}")
     connection.close()
     return {
         "rate": statistics.median(taken),
@@ -45,7 +45,7 @@ async def first_reads(port: int, streams: int) -> Figures:
 
 
 def restarted_s(server: Server) -> float:
-    """Until it is ready again, at most: after it was killed, and after it was told to end."""
+    """Return the longer of the times to become ready after SIGKILL and after SIGTERM, in seconds."""
     taken = []
     for end in (server.kill, server.stop):
         end()
@@ -56,7 +56,7 @@ def restarted_s(server: Server) -> float:
 
 
 def joined_s(server: Server, folder: Path) -> float:
-    """Until a second node has everything."""
+    """Return the seconds that a second node needs to join and catch up."""
     other = Server(folder, ["--node", "n2", "--join", f"{LOOPBACK}:{server.ports['peer']}"])
     begun = time.perf_counter()
     other.start(JOIN_LIMIT)
@@ -66,32 +66,35 @@ def joined_s(server: Server, folder: Path) -> float:
 
 
 def measure(folder: Path, _: Path, share: float) -> Lines:
-    """Make them, and look."""
+    """Create the streams, then measure their cost."""
     count = int(STREAMS * share)
     with running_server(folder=folder / "empty") as empty, running(Server(folder / "full")) as full:
         normal = full.resident_mb()
         requests = (pipelined.request("PUT", path(number), "text/plain", BODY) for number in range(count))
         begun = time.perf_counter()
         asyncio.run(pipelined.send(full.ports["http"], requests, CONNECTIONS, pipelined.Progress()))
-        yield line("1", f"{count:,} streams made", "/s", count / (time.perf_counter() - begun))
-        yield line("1, made", "memory of each, when all were made", "bytes", each_bytes(full, normal, count), most=300)
-        yield line("1, disk", "disk of each", "bytes", disk_bytes(full) / count)
-        yield line("1, restart", "ready again", "s", restarted_s(full), most=10)
-        yield line("1, reads", "first read of one", "ms", asyncio.run(first_reads(full.ports["http"], count)))
-        yield line("1, memory", "memory of each, after that", "bytes", each_bytes(full, normal, count), most=300)
+        yield line("1", f"creation rate of {count:,} streams", "/s", count / (time.perf_counter() - begun))
+        yield line("1, created", "memory per stream after creation", "bytes", each_bytes(full, normal, count), most=300)
+        yield line("1, disk", "disk usage per stream", "bytes", disk_bytes(full) / count)
+        yield line("1, restart", "restart time", "s", restarted_s(full), most=10)
+        yield line("1, reads", "first read of a stream", "ms", asyncio.run(first_reads(full.ports["http"], count)))
         yield line(
-            "1, append", "an append, beside one to an empty node", "times as long", beside(full, empty), most=1.2
+            "1, memory", "memory per stream after restart and reads", "bytes", each_bytes(full, normal, count), most=300
         )
-        yield line("1, snapshot", "a second node has all of it", "s", joined_s(full, folder / "n2"), most=60)
-        full.kill()  # One of two: it could not hand over.
+        yield line("1, append", "append latency relative to an empty node", "x", beside(full, empty), most=1.2)
+        yield line("1, snapshot", "time for a second node to catch up", "s", joined_s(full, folder / "n2"), most=60)
+        full.kill()  # A graceful stop could not transfer leadership, because the other member is down.
 
 
 def disk_bytes(server: Server) -> float:
-    """What its data takes, without the ballast."""
+    """Return the size of the node's data directory, excluding the ballast file."""
     data = server.folder / "data"
     return disk_mib(data)["disk"] * 2**20 - (data / "ballast").stat().st_size
 
 
 def each_bytes(server: Server, normal_mib: float, count: int) -> Figures:
-    """What a stream takes of the resident memory."""
-    return {"rate": (server.resident_mb() - normal_mib) * 2**20 / count, "grew_mib": server.resident_mb() - normal_mib}
+    """Return the growth in resident memory per stream, in bytes."""
+    return {
+        "rate": (server.resident_mb() - normal_mib) * 2**20 / count,
+        "growth_mib": server.resident_mb() - normal_mib,
+    }

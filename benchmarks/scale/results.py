@@ -1,4 +1,4 @@
-"""A line of the table: what was measured, and what is wanted of it."""
+"""Results of the scale tests: table rows with their measurements and targets."""
 
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
@@ -7,7 +7,7 @@ from benchmarks.suite.cases import Figures, Row
 
 
 class Line(NamedTuple):
-    """One row with its figures, by who took part: ``ours`` is what is judged."""
+    """A table row and its measurements by system name. Targets apply to the system ``ours``."""
 
     row: Row
     found: Mapping[str, Figures]
@@ -17,14 +17,14 @@ Lines = Iterator[Line]
 
 
 def line(number: str, title: str, unit: str, figures: Figures | float, *, most: float | None = None) -> Line:
-    """One that stands alone; ``figures`` may be the one that matters."""
+    """Return a result with an optional upper limit. A plain number stands for the measurement's ``rate``."""
     return Line(Row(number, title, unit, {}, most=most), {"ours": _figures(figures)})
 
 
 def compared(
     number: str, title: str, unit: str, ours: Figures | float, other: str, theirs: Figures | float, least: float
 ) -> Line:
-    """One that is wanted to be ``least`` times as much as the other."""
+    """Return a result whose target is at least ``least`` times the value of the baseline named ``other``."""
     return Line(Row(number, title, unit, {}, {other: least}), {"ours": _figures(ours), other: _figures(theirs)})
 
 

@@ -1,6 +1,7 @@
-"""Row 4: an hour of appends at full rate, to streams that keep their last bytes.
+"""Row 4: an hour of appends at full rate to streams with size-based retention.
 
-A second node, alike but for its age, takes one window in ten: what changes there alike changed with the machine.
+An identical control node receives every tenth window of load. A trend that appears on both nodes is caused by the
+machine, not by the accumulated load.
 """
 
 import asyncio
@@ -26,19 +27,19 @@ MINUTES, WARM_MINUTES = 60, 10
 STREAMS, KEPT_KIB, CONNECTIONS = 1000, 64, 128
 WINDOW_S, STILL_S = 10.0, 2.0
 EVERY = 10
-"""One window in so many is the other node's."""
+"""One in this many windows goes to the control node."""
 FILLING = 8
-"""So many fill its streams first."""
+"""Number of windows that fill the control node's streams before the measurement."""
 PREFIX = "/v1/stream/hour/"
 JUDGED = {"resident_mib": "memory", "disk_mib": "disk", "p99_ms": "p99 of appends"}
 MOST_PERCENT = 10.0
-"""That any of them may grow in an hour."""
+"""Maximum growth per hour of each checked metric."""
 
 
 def window(server: Server) -> Figures | None:
-    """What some seconds of appends show; None: the whole machine stood still for some of them.
+    """Measure one window of appends. Return None if the whole machine paused during it.
 
-    A virtual machine may, while it is moved; wrk takes all that was under way for lost then.
+    A virtual machine can pause during a live migration, and wrk then counts all in-flight requests as failed.
     """
     still_s, last = 0.0, time.time()
     with ThreadPoolExecutor(1) as pool:
@@ -49,7 +50,7 @@ def window(server: Server) -> Figures | None:
             still_s, last = max(still_s, now - last), now
     found = taking.result()
     if still_s > STILL_S:
-        print(f"this machine stood still for {still_s:.0f} s", file=sys.stderr, flush=True)
+        print(f"machine paused for {still_s:.0f} s; discarding this window", file=sys.stderr, flush=True)
         return None
     if found["failed"]:
         raise LoadError(f"{found['failed']:.0f} appends failed:\n{server.process and server.process.errors[-2000:]}")
@@ -64,19 +65,19 @@ def window(server: Server) -> Figures | None:
 
 
 def percent_an_hour(minutes: Sequence[float], values: Sequence[float]) -> float:
-    """How fast they grow, of their median: the median slope of all pairs (Theil, Sen), which outliers do not move."""
+    """Return the growth per hour as a percentage of the median, using the outlier-resistant Theil-Sen estimator."""
     pairs = itertools.combinations(zip(minutes, values, strict=True), 2)
     slope = statistics.median((later - value) / (at - before) for (before, value), (at, later) in pairs)
     return 60 * 100 * slope / statistics.median(values)
 
 
 def grown(rows: Sequence[Figures], name: str) -> float:
-    """``percent_an_hour`` of one figure."""
+    """Return the hourly growth of one metric, in percent."""
     return percent_an_hour([row["minute"] for row in rows], [row[name] for row in rows])
 
 
 def plot(rows: Sequence[Figures], other: Sequence[Figures], place: Path) -> None:
-    """Each figure over time, and those of the other node as dots; nothing without matplotlib."""
+    """Plot each metric over time, with the control node's values as dots. Do nothing without matplotlib."""
     try:
         from matplotlib import pyplot
     except ImportError:
@@ -96,7 +97,7 @@ def plot(rows: Sequence[Figures], other: Sequence[Figures], place: Path) -> None
 
 @contextlib.contextmanager
 def ready(folder: Path) -> Iterator[Server]:
-    """A node with the streams."""
+    """Run a node that has the benchmark's streams."""
     with running_server(folder=folder, prefixes=f"hour/ retain-bytes={KEPT_KIB}KiB") as server:
         made = [pipelined.request("PUT", f"{PREFIX}{number}", "text/plain", b"") for number in range(STREAMS)]
         asyncio.run(pipelined.send(server.ports["http"], made, 16, pipelined.Progress()))
@@ -104,28 +105,29 @@ def ready(folder: Path) -> Iterator[Server]:
 
 
 def measure(folder: Path, out: Path, share: float) -> Lines:
-    """All of it; its course goes to ``out``."""
-    found: dict[str, list[Figures]] = {"hour": [], "other": []}
-    with ready(folder / "node") as server, ready(folder / "other") as other:
+    """Run the test, and write its time series and plot to ``out``."""
+    found: dict[str, list[Figures]] = {"hour": [], "control": []}
+    with ready(folder / "node") as server, ready(folder / "control") as other:
         for _ in range(FILLING):
             window(other)
         begun = time.monotonic()
         for number in itertools.count(1):
             if (minute := (time.monotonic() - begun) / 60) >= MINUTES * share:
                 break
-            name, taken = ("other", window(other)) if number % EVERY == 0 else ("hour", window(server))
+            name, taken = ("control", window(other)) if number % EVERY == 0 else ("hour", window(server))
             if taken is None:
                 continue
             found[name].append({"minute": minute, **taken})
             (out / f"{name}.json").write_text(json.dumps(found[name], indent=1))
             said = " ".join(f"{key}={value:.1f}" for key, value in found[name][-1].items())
             print(f"{name}: {said}", file=sys.stderr, flush=True)
-        plot(found["hour"], found["other"], out / "hour.svg")
+        plot(found["hour"], found["control"], out / "hour.svg")
     warm, beside = ([row for row in rows if row["minute"] >= WARM_MINUTES * share] for rows in found.values())
     appended = statistics.median(row["rate"] for row in warm)
-    yield line("4", f"{STREAMS:,} streams that keep {KEPT_KIB} KiB, {CONNECTIONS} connections", "appends/s", appended)
-    yield line("4, machine", "growth of what a fixed calculation takes, in an hour", "%", grown(warm, "calls_s"))
-    yield line("4, other", "growth of p99 at a node with a tenth of the load", "%", grown(beside, "p99_ms"))
+    title = f"{STREAMS:,} streams that retain {KEPT_KIB} KiB, {CONNECTIONS} connections"
+    yield line("4", title, "appends/s", appended)
+    yield line("4, machine", "hourly growth of the CPU calibration time", "%", grown(warm, "calls_s"))
+    yield line("4, control", "hourly growth of p99 on a node with a tenth of the load", "%", grown(beside, "p99_ms"))
     for name, what in JUDGED.items():
         figures = {"rate": grown(warm, name), "first": warm[0][name], "last": warm[-1][name]}
-        yield line(f"4, {name.partition('_')[0]}", f"growth of {what} in an hour", "%", figures, most=MOST_PERCENT)
+        yield line(f"4, {name.partition('_')[0]}", f"hourly growth of {what}", "%", figures, most=MOST_PERCENT)

@@ -1,10 +1,9 @@
-"""python -m benchmarks.scenarios.follower_catch_up: a node that missed gigabytes catches up, while appends go on at a
-steady pace.
+"""Measure a follower that catches up on gigabytes of data while appends arrive at a fixed rate.
 
-Three nodes with default settings. First all take appends of 100 bytes at the pace, and some large ones: that shows what
-is normal. Then one is killed, so many megabytes are appended without it, and it is started again. From then until it
-has everything, the pace, the longest time without an acknowledgement and the receiver's memory are measured. Prints a
-row a second, then a line of JSON; exit code 1 when a bound is broken.
+Three nodes with default settings first receive some large appends and a constant load of 100-byte appends, which
+establishes a baseline. One follower is then killed, misses --megabytes of data, and is restarted. Until it has caught
+up, the benchmark measures the append rate, the longest gap between acknowledgements and the follower's memory. It
+prints a progress line every second and a line of JSON at the end. The exit code is 1 if a limit is exceeded.
 """
 
 import argparse
@@ -24,25 +23,25 @@ from tests.robustness.chaos.environments import World
 from tests.robustness.crash.wire import Connection
 from tests.support.server_process import most_resident_mb, resident_mb
 
-PREFIX = "/v1/stream/behind/"
+PREFIX = "/v1/stream/catch-up/"
 LARGE_BYTES = 1 << 20
 FILLERS, STREAMS = 8, 64
 WARM_MIB = 128
 WARM_S = 10.0
 STALL_S, ABOVE_MIB = 0.5, 256.0
-"""The longest time without an acknowledged append, and a receiver's memory above what it had before."""
+"""Limits on the gap between acknowledgements, and on the follower's memory above its baseline."""
 KEPT_PACE = 0.95
-"""So much of the pace is to be acknowledged: a leader that never stalls may yet fall behind."""
+"""Fraction of the offered rate that must be acknowledged. A leader can fall behind without ever stalling."""
 LOOK_S = 0.2
 
 
 def small_append(number: int) -> tuple[str, bytes]:
-    """Where an append of the pace goes, and what it is."""
+    """Return the request target and body of one append of the constant load."""
     return f"{PREFIX}small/{number % STREAMS}", b"x" * 100
 
 
 async def fill(port: int, mebibytes: int, name: str) -> None:
-    """So much in large appends that cannot be made smaller, over a few connections."""
+    """Append the given amount of incompressible data in 1 MiB appends, over several connections."""
     left = iter(range(mebibytes))
     done = 0
 
@@ -58,7 +57,7 @@ async def fill(port: int, mebibytes: int, name: str) -> None:
                 if status == 429:
                     await asyncio.sleep(0.05)
             if status != 204:
-                raise RuntimeError(f"a large append was answered {status}: {answer.body[:200]!r}")
+                raise RuntimeError(f"large append failed with HTTP {status}: {answer.body[:200]!r}")
             done += 1
             if done % 256 == 0:
                 print(f"{name}: {done} of {mebibytes} MiB", flush=True)
@@ -68,7 +67,7 @@ async def fill(port: int, mebibytes: int, name: str) -> None:
 
 
 async def measure(folder: Path, mebibytes: int, rate: float) -> dict[str, float]:
-    """The whole course; the figures by name."""
+    """Run the scenario and return the results by name."""
     world = World(folder, 3)
     cluster = Cluster(world.nodes, time.monotonic)
     try:
@@ -84,8 +83,8 @@ async def measure(folder: Path, mebibytes: int, rate: float) -> dict[str, float]
             await fill(leader.ports["http"], WARM_MIB, "warm")
             await pace.settle()
             await asyncio.sleep(WARM_S)
-            found = {f"before_{name}": value for name, value in figures(pace).items()}
-            found["normal_mib"] = resident(away)
+            found = {f"baseline_{name}": value for name, value in figures(pace).items()}
+            found["baseline_mib"] = resident(away)
             away.kill()
             await fill(leader.ports["http"], mebibytes, "missed")
             found |= await catch_up(cluster, leader, away, pace)
@@ -96,27 +95,27 @@ async def measure(folder: Path, mebibytes: int, rate: float) -> dict[str, float]
 
 
 async def catch_up(cluster: Cluster, leader: Node, away: Node, pace: Pace) -> dict[str, float]:
-    """Start it again and wait until it has everything."""
+    """Restart the follower and wait until it has caught up."""
     await pace.settle()
     begun, shown = time.monotonic(), 0.0
     process = away.launch()
     while True:
         await asyncio.sleep(LOOK_S)
         if not process.running:
-            raise RuntimeError(f"{away.name} ended: {process.errors[-2000:]}")
+            raise RuntimeError(f"{away.name} exited: {process.errors[-2000:]}")
         reports = await lag(cluster, away)
         took = time.monotonic() - begun
         if took - shown >= 1:
             shown = took
-            memory = f"receiver {resident(away):.0f} MiB, leader {resident(leader):.0f} MiB"
+            memory = f"follower {resident(away):.0f} MiB, leader {resident(leader):.0f} MiB"
             load = f"{pace.acked} appends, longest stall {pace.stalled_s * 1000:.0f} ms"
             print(f"{took:.0f} s: {reports or 'no leader'}; {memory}; {load}", flush=True)
-        if reports == "has all":
-            return {"caught_up_s": took, "receiver_most_mib": most_resident_mb(process.pid), **figures(pace)}
+        if reports == "caught up":
+            return {"caught_up_s": took, "follower_peak_mib": most_resident_mb(process.pid), **figures(pace)}
 
 
 async def lag(cluster: Cluster, away: Node) -> str:
-    """How far behind it is, for people; empty while that is not known."""
+    """Describe the follower's lag, or return an empty string if it is unknown."""
     reply = await members.status(cluster)
     if reply is None:
         return ""
@@ -124,7 +123,7 @@ async def lag(cluster: Cluster, away: Node) -> str:
     if away.name not in reports or reply.leader not in reports:
         return ""
     behind = reports[reply.leader].applied_index - reports[away.name].applied_index
-    return "has all" if behind < 100 else f"{behind} entries behind"
+    return "caught up" if behind < 100 else f"{behind} entries behind"
 
 
 def resident(node: Node) -> float:
@@ -139,27 +138,27 @@ def figures(pace: Pace) -> dict[str, float]:
         "stall_ms": pace.stalled_s * 1000,
         "p50_ms": statistics.median(taken),
         "p99_ms": taken[len(taken) * 99 // 100],
-        "slowest_ms": taken[-1],
+        "max_ms": taken[-1],
     }
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.scenarios.follower_catch_up", description=__doc__)
-    parser.add_argument("--megabytes", type=int, default=2048, help="MiB that it misses (default 2048)")
-    parser.add_argument("--rate", type=float, default=1000, help="appends a second that go on (default 1000)")
-    parser.add_argument("--folder", type=Path, help="where the data is, and stays (default: temporary)")
+    parser.add_argument("--megabytes", type=int, default=2048, help="MiB that the follower misses (default 2048)")
+    parser.add_argument("--rate", type=float, default=1000, help="concurrent appends per second (default 1000)")
+    parser.add_argument("--folder", type=Path, help="directory for the nodes, kept afterwards (default: temporary)")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="behind-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="catch-up-") as scratch:
         found = asyncio.run(measure(options.folder or Path(scratch), options.megabytes, options.rate))
-    found["above_normal_mib"] = found["receiver_most_mib"] - found["normal_mib"]
+    found["extra_mib"] = found["follower_peak_mib"] - found["baseline_mib"]
     print(json.dumps({name: round(value, 1) for name, value in found.items()}))
     broken = [
         f"no append was acknowledged for {found['stall_ms']:.0f} ms" if found["stall_ms"] >= STALL_S * 1000 else "",
-        f"{found['above_normal_mib']:.0f} MiB above normal" if found["above_normal_mib"] >= ABOVE_MIB else "",
-        f"only {found['per_s']:.0f} appends a second" if found["per_s"] < KEPT_PACE * options.rate else "",
-        "another node leads now" if found["leader_changed"] else "",
+        f"memory is {found['extra_mib']:.0f} MiB above baseline" if found["extra_mib"] >= ABOVE_MIB else "",
+        f"only {found['per_s']:.0f} appends per second" if found["per_s"] < KEPT_PACE * options.rate else "",
+        "the leader changed" if found["leader_changed"] else "",
     ]
-    print("KEPT" if not any(broken) else f"BROKEN: {'; '.join(filter(None, broken))}")
+    print("PASS" if not any(broken) else f"FAIL: {'; '.join(filter(None, broken))}")
     return int(any(broken))
 
 

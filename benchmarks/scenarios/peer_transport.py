@@ -1,8 +1,8 @@
-"""python -m benchmarks.scenarios.peer_transport: the transport between nodes, in two processes: what it carries, and
-how soon.
+"""Measure the throughput and latency of the peer transport between two processes.
 
-The sender keeps the queue filled; the receiver counts. Prints a line of JSON for each figure: payloads a second and MB
-a second at several sizes, and the round trip of a small payload, one at a time, alone and beside a bulk transfer.
+The sender keeps its queue full and the receiver counts payloads. The benchmark prints one line of JSON per result:
+payloads and MB per second at several sizes, and the round-trip time of a small payload, both on an idle connection and
+during a bulk transfer.
 """
 
 import argparse
@@ -31,7 +31,7 @@ def ignore(*_: object) -> None:
 
 
 class End:
-    """One of the two processes."""
+    """The transport endpoint of one of the two processes."""
 
     def __init__(self, name: NodeId, other: NodeId, port: int, other_port: int) -> None:
         self.other = other
@@ -79,8 +79,9 @@ class End:
         return await self.answer
 
     async def push(self, payload: bytes, kind: Kind) -> None:
-        """Send, waiting while the queue is full."""
-        while not self.peers.send(self.other, payload, kind):  # noqa: ASYNC110  # nothing tells that there is room
+        """Send a payload, waiting while the queue is full."""
+        # The transport has no event for free space.
+        while not self.peers.send(self.other, payload, kind):  # noqa: ASYNC110
             await asyncio.sleep(0.0005)
 
     async def fill(self, size: int, kind: Kind, until: float) -> int:
@@ -100,7 +101,7 @@ async def throughput(end: End, size: int, kind: Kind, seconds: float) -> None:
     took = time.monotonic() - began
     assert counted == sent, (counted, sent)
     figures = {"payloads_per_s": round(sent / took), "MB_per_s": round(sent * size / took / 1e6, 1)}
-    print(json.dumps({"what": "throughput", "bytes": size, "kind": kind.value, **figures}), flush=True)
+    print(json.dumps({"test": "throughput", "bytes": size, "kind": kind.value, **figures}), flush=True)
 
 
 async def latency(end: End, what: str, kind: Kind) -> None:
@@ -111,7 +112,7 @@ async def latency(end: End, what: str, kind: Kind) -> None:
         times.append(time.perf_counter() - began)
     times.sort()
     marks = {f"p{share}_ms": round(times[len(times) * share // 100] * 1000, 3) for share in (50, 99)}
-    print(json.dumps({"what": what, "bytes": 50, "kind": kind.value, **marks}), flush=True)
+    print(json.dumps({"test": what, "bytes": 50, "kind": kind.value, **marks}), flush=True)
 
 
 async def send(seconds: float) -> None:
@@ -127,7 +128,7 @@ async def send(seconds: float) -> None:
             await throughput(end, size, kind, seconds)
         for busy in (Kind.BULK, Kind.RAFT):
             filling = asyncio.create_task(end.fill(100_000, busy, time.monotonic() + 3600))
-            await latency(end, f"round trip beside 100 kB {busy.value} payloads", Kind.HEARTBEAT)
+            await latency(end, f"round trip during 100 kB {busy.value} payloads", Kind.HEARTBEAT)
             filling.cancel()
             await asyncio.wait({filling})
     finally:
@@ -147,7 +148,7 @@ async def receive(own: int, other: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=5.0, help="of each throughput (default %(default)s)")
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration per throughput test (default %(default)s)")
     parser.add_argument("--receive", type=int, nargs=2, metavar="PORT", help=argparse.SUPPRESS)
     words = parser.parse_args()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -1,7 +1,7 @@
-"""python -m benchmarks.scenarios.soak: long writing with retention: disk, memory and latency must stay where they were.
+"""A soak test of retention: disk usage, memory and latency must stay flat under sustained writes.
 
-The official npm client writes, half of it to streams that end by the 60 s TTL of their prefix, half to one stream that
-is kept to 256 MiB. Prints a row every 10 s, then the medians of the beginning and of the end.
+The official npm client sends half of the data to streams that expire by their prefix's 60 s TTL, and half to one stream
+that retains 256 MiB. The test prints a sample every 10 s, then the medians at the start and at the end.
 """
 
 import argparse
@@ -23,30 +23,30 @@ from tests.support.server_process import Server, resident_mb
 HERE = Path(__file__).parent
 PREFIXES = "ttl/ ttl=60s, size/ retain-bytes=256MiB"
 WARM_S = 120
-"""A TTL, and what it takes to make room: from then on nothing should grow."""
+"""One TTL plus the time to reclaim disk space. Nothing should grow after that."""
 
 
 class SoakServer(Server):
-    """A node with the prefixes of the soak."""
+    """A node with the soak test's prefix policies."""
 
     def environment(self) -> dict[str, str]:
         return super().environment() | {"DURABLE_STREAMS_PREFIXES": PREFIXES}
 
 
 def disk_mib(folder: Path) -> dict[str, float]:
-    """MiB on disk: in all, and in RocksDB's diary and manifest."""
-    found = {"disk": 0, "diary": 0, "manifest": 0}
+    """Return the MiB on disk in total, in RocksDB's info logs, and in its manifests."""
+    found = {"disk": 0, "info_log": 0, "manifest": 0}
     for each in folder.rglob("*"):
         with contextlib.suppress(FileNotFoundError):
             size = each.stat().st_size if each.is_file() else 0
             found["disk"] += size
-            found["diary"] += size * each.name.startswith("LOG")
+            found["info_log"] += size * each.name.startswith("LOG")
             found["manifest"] += size * each.name.startswith("MANIFEST")
     return {name: size / 2**20 for name, size in found.items()}
 
 
 def rows(server: Server, rate: float, total_mb: float) -> Iterator[dict[str, float]]:
-    """A row each 10 s: seconds, MB sent, MiB on disk and in memory, ms of an append."""
+    """Run the client and yield a sample every 10 s: MB sent, disk and memory in MiB, and append latency in ms."""
     seconds: list[dict[str, Any]] = []
     with npm.workspace(HERE / "soak.mjs") as folder:
         command = [*npm.commands()[0], str(folder / "soak.mjs"), server.url, str(rate), str(total_mb)]
@@ -78,22 +78,22 @@ def rows(server: Server, rate: float, total_mb: float) -> Iterator[dict[str, flo
 
 
 def verdict(every: list[dict[str, float]]) -> dict[str, float]:
-    """Medians of the first minute once warm, and of the last: what grew."""
+    """Return the medians of the first minute after the warm-up and of the last minute."""
     warm = [row for row in every if row["s"] >= WARM_S]
     parts = warm[:6], warm[-6:]
     found: dict[str, float] = {"failed": every[-1]["failed"], "sent_mb": every[-1]["sent_mb"]}
-    for name in ("disk", "diary", "manifest", "resident", "p50", "p99"):
+    for name in ("disk", "info_log", "manifest", "resident", "p50", "p99"):
         first, last = (statistics.median(row[name] for row in part) for part in parts)
         found |= {f"{name}_first": first, f"{name}_last": last}
-    found["disk_most"] = max(row["disk"] for row in every)
-    found["p99_beginning"] = statistics.median(row["p99"] for row in every[:6])
+    found["disk_max"] = max(row["disk"] for row in every)
+    found["p99_initial"] = statistics.median(row["p99"] for row in every[:6])
     return found
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.scenarios.soak")
-    parser.add_argument("--megabytes", type=float, default=10_000, help="to write in all (default 10000)")
-    parser.add_argument("--rate", type=float, default=15, help="megabytes a second (default 15)")
+    parser.add_argument("--megabytes", type=float, default=10_000, help="total MB to write (default 10000)")
+    parser.add_argument("--rate", type=float, default=15, help="MB per second (default 15)")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         server = SoakServer(Path(scratch))

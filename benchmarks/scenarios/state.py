@@ -1,9 +1,8 @@
-"""python -m benchmarks.scenarios.state: how fast a live database is read, how soon it shows what comes, what its rows
-take.
+"""Measure a StreamDB's preload rate, update latency and memory per row.
 
-One node with default settings; rows of a ``msgspec.Struct``. A million events are appended, and read by a process of
-its own; then rows are written one after the other, and it is measured when a subscriber hears of each. Prints a line of
-JSON; exit code 1 when a bound is broken.
+The benchmark uses one node with default settings and msgspec.Struct rows. It appends a million events, which a separate
+process loads. That process then writes rows sequentially and measures the time until a subscriber is notified. The
+result is a line of JSON. The exit code is 1 if a limit is exceeded.
 """
 
 import argparse
@@ -21,13 +20,11 @@ from durable_streams_client.state import Collection, Message, RowChange, StateSc
 from tests.support.server_process import LOOPBACK, resident_mb, running_server
 
 FASTER, SOONER_MS, ROW_BYTES = 150_000, 5.0, 1_000
-"""Events a second; the median from the append to the subscriber; what a row takes beyond its value."""
+"""Limits: the preload rate, the median latency from append to subscriber, and the memory per row."""
 WRITES = 500
 
 
 class User(msgspec.Struct, frozen=True):
-    """A row."""
-
     id: str
     name: str
     team: str
@@ -35,20 +32,18 @@ class User(msgspec.Struct, frozen=True):
 
 
 class Room(StateSchema):
-    """What is in the stream."""
-
     users = Collection("user", User, key="id")
 
 
 def events(count: int, rows: int) -> Iterator[Message]:
-    """Each row is made, and changed as often as all others."""
+    """Yield upserts that cycle through all rows evenly."""
     for number in range(count):
         key = number % rows
-        yield Room.users.upsert(User(f"u{key}", f"somebody {key}", f"team {key % 7}", number))
+        yield Room.users.upsert(User(f"u{key}", f"username {key}", f"team {key % 7}", number))
 
 
 async def fill(client: Client, count: int, rows: int) -> None:
-    """So many events."""
+    """Create the stream and append ``count`` events."""
     stream = client.stream("room", content_type="application/json")
     await stream.create()
     async with stream.producer(limits=ProducerLimits(batch_records=1000)) as producer:
@@ -57,7 +52,7 @@ async def fill(client: Client, count: int, rows: int) -> None:
 
 
 async def read(target: str, rows: int) -> dict[str, float]:
-    """What a reader sees who comes later."""
+    """Load the stream into a new StreamDB, and measure the load time, memory and update latency."""
     async with Client(target) as client:
         stream = client.stream("room", content_type="application/json")
         before, begun = resident_mb(), time.perf_counter()
@@ -69,7 +64,7 @@ async def read(target: str, rows: int) -> dict[str, float]:
 
 
 async def sooner(db: StreamDB) -> float:
-    """Milliseconds from an append to who subscribed."""
+    """Return the median time from the start of an append to the subscriber's callback, in milliseconds."""
     heard: asyncio.Queue[float] = asyncio.Queue()
 
     def told(_: Sequence[RowChange[User]]) -> None:
@@ -87,8 +82,8 @@ async def sooner(db: StreamDB) -> float:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.scenarios.state", description=__doc__)
-    parser.add_argument("--events", type=int, default=1_000_000, help="how many (default 1000000)")
-    parser.add_argument("--rows", type=int, default=200_000, help="of how many rows (default 200000)")
+    parser.add_argument("--events", type=int, default=1_000_000, help="number of events (default 1000000)")
+    parser.add_argument("--rows", type=int, default=200_000, help="number of distinct rows (default 200000)")
     parser.add_argument("--read", metavar="TARGET", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.read:
@@ -110,10 +105,10 @@ def main() -> int:
     print(json.dumps({name: round(value, 1) for name, value in found.items()}))
     broken = [
         f"{found['events_per_s']:.0f} events/s" if found["events_per_s"] < FASTER else "",
-        f"{found['median_ms']:.1f} ms until it is shown" if found["median_ms"] >= SOONER_MS else "",
-        f"{found['row_bytes']:.0f} bytes a row" if found["row_bytes"] >= ROW_BYTES else "",
+        f"update latency is {found['median_ms']:.1f} ms" if found["median_ms"] >= SOONER_MS else "",
+        f"{found['row_bytes']:.0f} bytes per row" if found["row_bytes"] >= ROW_BYTES else "",
     ]
-    print("KEPT" if not any(broken) else f"BROKEN: {'; '.join(filter(None, broken))}")
+    print("PASS" if not any(broken) else f"FAIL: {'; '.join(filter(None, broken))}")
     return int(any(broken))
 
 

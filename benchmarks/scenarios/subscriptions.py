@@ -1,8 +1,8 @@
-"""python -m benchmarks.scenarios.subscriptions: many subscriptions, and how soon a worker is woken.
+"""Measure the cost of many subscriptions and the latency of wakes.
 
-A node with default settings gets streams and subscriptions to them, each with a pattern of its own. Appends are timed
-before and after, to a stream that concerns none of them; then a webhook on this machine and a worker are woken, by one
-append after the other. Prints a line of JSON; exit code 1 when a bound is broken.
+The benchmark creates streams and subscriptions, each with its own pattern, on a node with default settings. It times
+appends to an unrelated stream before and after. It then measures how quickly sequential appends wake a local webhook
+and a worker. The result is a line of JSON. The exit code is 1 if a limit is exceeded.
 """
 
 import argparse
@@ -18,14 +18,14 @@ from tests.support.fake_webhook import hooks
 from tests.support.server_process import LOOPBACK, Server, running_server
 
 WOKEN_MS, SLOWER = 10.0, 1.2
-"""From an acknowledged append until a worker is told, in the median; and by how much longer an append may take."""
+"""Limits: the median time from an acknowledged append to its wake, and the slowdown of unrelated appends."""
 APPENDS = 500
 AT_A_TIME = 64
 APART_S = 0.01
 
 
 async def all_of(work: Iterable[Callable[[], Awaitable[object]]]) -> float:
-    """Do all of it, some at a time; the seconds that it took."""
+    """Run all operations with bounded concurrency and return the elapsed seconds."""
     begun, left = time.perf_counter(), iter(work)
 
     async def some() -> None:
@@ -37,7 +37,7 @@ async def all_of(work: Iterable[Callable[[], Awaitable[object]]]) -> float:
 
 
 async def appends_ms(client: Client) -> float:
-    """How long one takes, in the median."""
+    """Return the median latency of appends to a stream without subscriptions, in milliseconds."""
     stream, took = client.stream("other", content_type="text/plain"), list[float]()
     await stream.create()
     for _ in range(APPENDS):
@@ -49,23 +49,23 @@ async def appends_ms(client: Client) -> float:
 
 
 async def webhook_ms(client: Client) -> list[float]:
-    """From an acknowledged append until a webhook has it."""
+    """Return the times from each acknowledged append to its webhook delivery, in milliseconds."""
     took = list[float]()
     async with hooks() as there:
-        await client.subscription("told").create("told/*", webhook=there.url)
-        stream = client.stream("told/1", content_type="application/json")
+        await client.subscription("pushed").create("pushed/*", webhook=there.url)
+        stream = client.stream("pushed/1", content_type="application/json")
         await stream.create()
         for number in range(1, APPENDS + 1):
             await stream.append(number)
             begun = time.perf_counter()
             await there.until(number)
             took.append((time.perf_counter() - begun) * 1000)
-            await asyncio.sleep(5 * APART_S)  # It is done before the next one.
+            await asyncio.sleep(5 * APART_S)  # Let the wake complete before the next append.
     return took
 
 
 async def worker_ms(client: Client) -> tuple[list[float], list[float]]:
-    """From an acknowledged append until a worker could hear that there is work, and until he has it."""
+    """Return the times from each acknowledged append to its wake event and to the worker's receipt, in milliseconds."""
     took, heard = list[float](), list[float]()
     await client.subscription("pulled").create("pulled/*")
     stream = client.stream("pulled/1", content_type="application/json")
@@ -122,8 +122,10 @@ async def wake(server: Server) -> dict[str, float]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.scenarios.subscriptions", description=__doc__)
-    parser.add_argument("--subscriptions", type=int, default=9_990, help="(default %(default)s)")
-    parser.add_argument("--streams", type=int, default=10, help="of each (default %(default)s)")
+    parser.add_argument(
+        "--subscriptions", type=int, default=9_990, help="number of subscriptions (default %(default)s)"
+    )
+    parser.add_argument("--streams", type=int, default=10, help="streams per subscription (default %(default)s)")
     options = parser.parse_args()
     with running_server(webhooks_allow="http://127.0.0.1:*") as server:
         found = asyncio.run(fill(server, options.subscriptions, options.streams))

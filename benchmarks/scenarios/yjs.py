@@ -1,8 +1,9 @@
-"""python -m benchmarks.scenarios.yjs: how soon documents open, whom merging delays, when cursors are seen.
+"""Measure the Yjs document load time, the effect of compaction on other appends, and awareness latency.
 
-Nodes with default settings. A document of a hundred thousand updates and ten megabytes is written, merged, and opened
-by the official library; meanwhile somebody appends to another stream. Then people come, each a connection that listens
-and one that speaks. Prints a line of JSON; exit code 1 when a bound is broken.
+All nodes use default settings. A document of 100,000 updates (10 MB) is written, compacted, and opened with the
+official provider, while a client appends to another stream. Simulated users then exchange cursor positions, each over
+one SSE connection and one connection for updates. The result is a line of JSON. The exit code is 1 if a limit is
+exceeded.
 """
 
 import argparse
@@ -26,17 +27,17 @@ from tests.support.cluster_process import running_cluster
 from tests.support.server_process import LOOPBACK, cpu_s, running_server
 
 OPEN_MS, STALL_MS, SEEN_MS, CORE = 1000, 50, 200, 0.2
-"""Until a document is open; what an append elsewhere waits for it; until all see a cursor; what a thousand take."""
+"""Limits: load time, extra latency of unrelated appends, p99 cursor latency, and CPU cores for 1,000 users."""
 UPDATES, LINE = 100_000, 80
 SCRIPT = Path(__file__).parent / "yjs_open.mjs"
 DOC = "/v1/yjs/bench/docs/plan"
 CALM_S = 20.0
-"""After so long the document is merged, and nothing more happens to it."""
+"""Time that the final compaction of the document is given to finish."""
 SAID = re.compile(rb"\[([0-9.]+)\]")
 
 
 def quantile(values: Sequence[float], share: float) -> float:
-    """The value that so many are below."""
+    """Return the value below which the given fraction of the values lies."""
     return sorted(values)[int(len(values) * share)]
 
 
@@ -44,11 +45,11 @@ def quantile(values: Sequence[float], share: float) -> float:
 
 
 def updates(count: int) -> Iterator[bytes]:
-    """Of somebody who writes lines below a hundred headings in turn, as browsers write them down."""
+    """Yield the updates of one author who adds lines to 100 sections in rotation, encoded as a browser would."""
     ends: list[tuple[int, int] | None] = [None] * 100
     for number in range(count):
         text, clock, at = f"{number:0{LINE}}\n", number * (LINE + 1), number // 20 % len(ends)
-        # Each heading is a text of its own.
+        # Each section is a separate Y.Text.
         within = b"" if ends[at] else b"\1" + lib0.frame(f"text{at}".encode())
         piece = Piece(1, clock, len(text), TEXT, text, ends[at], within=within)
         ends[at] = 1, clock + LINE
@@ -56,7 +57,7 @@ def updates(count: int) -> Iterator[bytes]:
 
 
 def fill(port: int, count: int) -> None:
-    """Store them, a hundred at a time."""
+    """Create the document and store its updates, 100 per request."""
     connection = http.client.HTTPConnection(LOOPBACK, port, timeout=60)
     connection.request("PUT", DOC)
     connection.getresponse().read()
@@ -73,7 +74,7 @@ def fill(port: int, count: int) -> None:
 
 
 async def document(http_port: int, grpc_port: int, count: int) -> dict[str, float]:
-    """Write and open it."""
+    """Write the document, then measure the compaction's effect on other appends and the load time."""
     waited = list[float]()
     async with Client(f"{LOOPBACK}:{grpc_port}") as client:
         stream = client.stream("other", content_type="text/plain")
@@ -91,7 +92,7 @@ async def document(http_port: int, grpc_port: int, count: int) -> dict[str, floa
         before = list(waited)
         await asyncio.to_thread(fill, http_port, count)
         waited.clear()
-        await asyncio.sleep(CALM_S)  # It is merged once more, and nobody writes it.
+        await asyncio.sleep(CALM_S)  # The final compaction runs now, with no writes to the document.
         appending.cancel()
     opened = []
     for _ in range(5):
@@ -106,7 +107,7 @@ async def document(http_port: int, grpc_port: int, count: int) -> dict[str, floa
 
 
 class Person:
-    """Listens on one connection, and says the time on the other."""
+    """A user who receives awareness updates on one connection and sends timestamped updates on another."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -119,7 +120,7 @@ class Person:
         self._answers, self._saying = await asyncio.open_connection(LOOPBACK, self._port)
 
     async def listen(self) -> None:
-        """For ever; how late each word came, in milliseconds."""
+        """Record the latency of every received update in milliseconds, until the response ends."""
         while line := await self._heard.readline():
             if line.startswith(b"data:") and line[5:6] != b"{":
                 now = time.monotonic()
@@ -127,14 +128,14 @@ class Person:
                 self.late += [(now - float(when)) * 1000 for when in said]
 
     async def say(self) -> None:
-        """Where the cursor is: as much as that takes."""
+        """Send a timestamped awareness update of a realistic size."""
         words = f"[{time.monotonic()}]{'x' * 150}"
         head = f"POST {DOC}?awareness=default HTTP/1.1\r\nhost: x\r\ncontent-length: {len(words)}\r\n\r\n"
         while True:
             try:
                 self._saying.write((head + words).encode())
                 await self._answers.readuntil(b"\r\n\r\n")
-            except (OSError, asyncio.IncompleteReadError):  # It was not used for some seconds.
+            except (OSError, asyncio.IncompleteReadError):  # The server closed the idle connection.
                 self._answers, self._saying = await asyncio.open_connection(LOOPBACK, self._port)
             else:
                 return
@@ -143,9 +144,10 @@ class Person:
 async def cursors(
     ports: Sequence[int], count: int, every_s: float, seconds: float, pid: int
 ) -> tuple[list[float], float]:
-    """So many people, each of whom says something so often.
+    """Simulate ``count`` users who each send an awareness update every ``every_s`` seconds.
 
-    How late the others heard it, in milliseconds; and how much of a core the process ``pid`` took for it.
+    Returns:
+        The delivery latencies in milliseconds, and the CPU cores that the process ``pid`` used.
     """
     people = [Person(ports[number % len(ports)]) for number in range(count)]
     for person in people:
@@ -170,7 +172,7 @@ async def cursors(
 
 
 def create(port: int) -> None:
-    """The document, if it is not there."""
+    """Create the document if it does not exist."""
     connection = http.client.HTTPConnection(LOOPBACK, port)
     connection.request("PUT", DOC)
     connection.getresponse().read()
@@ -179,28 +181,32 @@ def create(port: int) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.scenarios.yjs", description=__doc__)
-    parser.add_argument("--updates", type=int, default=UPDATES, help=f"of the document (default {UPDATES})")
+    parser.add_argument("--updates", type=int, default=UPDATES, help=f"updates in the document (default {UPDATES})")
     options = parser.parse_args()
     with running_server() as server:
         found = asyncio.run(document(server.ports["http"], server.ports["grpc"], options.updates))
         assert server.process is not None
-        # Clients renew what they say every 15 seconds.
+        # Yjs clients renew their awareness state every 15 seconds.
         playing = cursors([server.ports["http"]], 1000, 15.0, 20.0, server.process.pid)
-        heard, found["thousand_cores"] = asyncio.run(playing)
-        found["thousand_p99_ms"] = quantile(heard, 0.99)
+        heard, found["cores_1000_users"] = asyncio.run(playing)
+        found["p99_1000_users_ms"] = quantile(heard, 0.99)
     with running_cluster() as cluster:
         ports = [int(url.rpartition(":")[2]) for url in cluster.urls]
         create(ports[0])
         heard, _ = asyncio.run(cursors(ports, 200, 2.0, 20.0, cluster.pids["n1"]))
-        found |= {"seen_p50_ms": quantile(heard, 0.5), "seen_p99_ms": quantile(heard, 0.99), "heard": len(heard)}
+        found |= {
+            "cursor_p50_ms": quantile(heard, 0.5),
+            "cursor_p99_ms": quantile(heard, 0.99),
+            "deliveries": len(heard),
+        }
     print(json.dumps({name: round(value, 2) for name, value in found.items()}))
     broken = [
-        f"{found['open_ms']:.0f} ms until it is open" if found["open_ms"] >= OPEN_MS else "",
-        f"an append waited {found['stall_ms']:.0f} ms more" if found["stall_ms"] > STALL_MS else "",
-        f"{found['seen_p99_ms']:.0f} ms until a cursor is seen" if found["seen_p99_ms"] > SEEN_MS else "",
-        f"{found['thousand_cores']:.2f} cores for a thousand cursors" if found["thousand_cores"] >= CORE else "",
+        f"loading the document took {found['open_ms']:.0f} ms" if found["open_ms"] >= OPEN_MS else "",
+        f"compaction delayed an append by {found['stall_ms']:.0f} ms" if found["stall_ms"] > STALL_MS else "",
+        f"p99 cursor latency is {found['cursor_p99_ms']:.0f} ms" if found["cursor_p99_ms"] > SEEN_MS else "",
+        f"1,000 users need {found['cores_1000_users']:.2f} cores" if found["cores_1000_users"] >= CORE else "",
     ]
-    print("KEPT" if not any(broken) else f"BROKEN: {'; '.join(filter(None, broken))}")
+    print("PASS" if not any(broken) else f"FAIL: {'; '.join(filter(None, broken))}")
     return int(any(broken))
 
 

@@ -1,48 +1,48 @@
-"""What is measured: rows of the table, each with who takes part, and what is wanted of ours."""
+"""Definitions of benchmark table rows, and the evaluation of their targets."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 Figures = dict[str, float]
-"""What one take found; ``rate`` is what rows are compared by."""
+"""The values from one trial, by name. ``rate`` is the primary value, to which targets apply."""
 Take = Callable[[float], Figures]
-"""Measures for about so many seconds."""
+"""A function that runs one trial for about the given number of seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of the table."""
+    """A row of the benchmark table: a workload, the systems that run it, and its targets."""
 
     number: str
-    """As the table of targets has it, and what tells lines of one number apart."""
+    """The row's number in the README, with a suffix if several rows share that number."""
     title: str
     unit: str
     takes: Mapping[str, Take]
-    """By name of who takes part; ``ours`` is what is judged."""
+    """The trial of each system, by name. Targets apply to the system ``ours``."""
     ratios: Mapping[str, float] = field(default_factory=dict)
-    """Ours is wanted to be so many times as much as theirs."""
+    """Minimum ratio of our result to another system's, by system name."""
     least: float | None = None
-    """And so much."""
+    """Minimum result, where higher is better."""
     most: float | None = None
-    """Or, of what had better be little, no more than this."""
+    """Maximum result, where lower is better."""
     once: bool = False
-    """Taken in the first round alone: it takes long."""
+    """Whether the row is so slow that it runs only in the first round."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What one target came to."""
+    """The evaluation of one target."""
 
     target: str
     reached: float
     wanted: float
     met: bool
     at_half: bool
-    """At least half of it is reached."""
+    """Whether the result meets the target or misses it by at most a factor of two."""
 
 
 def verdicts(row: Row, medians: Mapping[str, Figures]) -> list[Verdict]:
-    """Of each target of a row whose sides were measured."""
+    """Evaluate each of the row's targets for which the necessary systems were measured."""
     if "ours" not in medians:
         return []
     ours = medians["ours"]["rate"]

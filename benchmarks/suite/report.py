@@ -1,4 +1,4 @@
-"""The table of what was measured, as Markdown; and plots of it."""
+"""Rendering of benchmark results as a Markdown table and as plots."""
 
 import statistics
 from collections.abc import Mapping, Sequence
@@ -8,22 +8,22 @@ from typing import Any
 from benchmarks.suite.cases import Figures, Row, Verdict
 
 Rounds = Mapping[str, Mapping[str, Sequence[Figures]]]
-"""Takes by row and by who took them."""
+"""The measurements of all rounds, by row number and system name."""
 TITLES = {
     "ours": "ours",
     "memory": "reference, in memory",
-    "files": "reference, on files",
+    "files": "reference, file-backed",
     "redis": "Redis, appendfsync always",
     "etcd": "etcd, 3 nodes",
     "nats": "NATS R3, no fsync",
     "to the leader": "ours, to the leader",
     "one worker": "one worker",
-    "healthy": "the same, all well",
+    "healthy": "healthy cluster",
 }
 
 
 def medians(rounds: Mapping[str, Sequence[Figures]]) -> dict[str, Figures]:
-    """Of each figure over the rounds, by who."""
+    """Return the median of each value across the rounds, by system name."""
     return {
         name: {key: statistics.median(each[key] for each in takes if key in each) for key in takes[0]}
         for name, takes in rounds.items()
@@ -35,15 +35,17 @@ def shown(value: float) -> str:
 
 
 def markdown(rows: Sequence[Row], found: Rounds, verdicts: Mapping[str, Sequence[Verdict]]) -> str:
-    """One line a row: what ours came to, what each of the others did, and each target with what was reached."""
-    lines = ["| row | | ours | others | target: reached |", "|---|---|---|---|---|"]
+    """Render one line per row, with our result, the other systems' results, and the verdict on each target."""
+    lines = ["| row | workload | ours | others | target: result |", "|---|---|---|---|---|"]
     for row in rows:
         if row.number not in found:
             continue
         middle = medians(found[row.number])
         ours = _cell(row, middle.get("ours"))
-        others = "; ".join(f"{TITLES[name]} {shown(each['rate'])}" for name, each in middle.items() if name != "ours")
-        reached = "; ".join(_verdict(each) for each in verdicts[row.number]) or "-"
+        others = "; ".join(
+            f"{TITLES[name]} {shown(values['rate'])}" for name, values in middle.items() if name != "ours"
+        )
+        reached = "; ".join(_verdict(verdict) for verdict in verdicts[row.number]) or "-"
         lines.append(f"| {row.number} | {row.title} | {ours} {row.unit} | {others or '-'} | {reached} |")
     return "\n".join(lines)
 
@@ -55,19 +57,19 @@ def _cell(row: Row, ours: Figures | None) -> str:
     if "p99_ms" in ours and row.unit != "ms":
         more.append(f"p50 {ours['p50_ms']:.1f} ms, p99 {ours['p99_ms']:.1f} ms")
     if "appends_per_sync" in ours:
-        more.append(f"{ours['appends_per_sync']:.1f} a sync")
-    if "grew_mib" in ours:
-        more.append(f"+{ours['grew_mib']:.0f} MiB")
+        more.append(f"{ours['appends_per_sync']:.1f} per fsync")
+    if "growth_mib" in ours:
+        more.append(f"+{ours['growth_mib']:.0f} MiB")
     return shown(ours["rate"]) + (f" ({', '.join(more)})" if more else "")
 
 
 def _verdict(verdict: Verdict) -> str:
-    mark = "met" if verdict.met else ("missed" if verdict.at_half else "under half")
+    mark = "met" if verdict.met else ("missed" if verdict.at_half else "missed by more than 2x")
     return f"{verdict.target}: {shown(verdict.reached)}, {mark}"
 
 
 def plots(rows: Sequence[Row], found: Rounds, folder: Path) -> list[Path]:
-    """Bars of each unit's rows, by who; empty without matplotlib."""
+    """Write one bar chart per unit and return the paths. Return no paths if matplotlib is not installed."""
     try:
         import matplotlib
 

@@ -1,6 +1,8 @@
-"""python -m benchmarks: the table of benchmarks/README.md, in rounds that take turns.
+"""Run the benchmarks for the main table in benchmarks/README.md.
 
-Every server of a part runs for as long as that part takes, idle while it is another's turn. Ours alone unless --peers.
+The rows are grouped by the servers that they need. All servers of a group run until the group is done, and each is idle
+while another is measured. The order of the systems rotates between rounds. Without --peers, only this server is
+measured.
 """
 
 import argparse
@@ -33,22 +35,24 @@ from tests.support.server_process import LOOPBACK, ReferenceServer, free_ports, 
 CACHE = workloads.ROOT / ".cache" / "bench"
 PEERS = ("memory", "files", "redis", "etcd", "nats")
 NEEDS = {"redis": "redis-server", "etcd": "etcd", "nats": "nats-server"}
-"""Programs."""
+"""The executable that each peer system requires."""
 SYNCED = 200
 Part = Callable[[contextlib.ExitStack, Path, argparse.Namespace], Sequence[Row]]
 
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument("--peers", nargs="+", choices=[*PEERS, "all"], default=[], help="beside ours (default none)")
-    parser.add_argument("--rows", nargs="+", default=[], help="only rows whose number begins so, as: 1 4 10")
-    parser.add_argument("--rounds", type=int, default=3, help="rounds, of which medians are taken (default 3)")
-    parser.add_argument("--seconds", type=float, default=3.0, help="seconds of each take (default 3)")
-    parser.add_argument("--megabytes", type=int, default=200, help="of row 9 (default 200; the table has 1000)")
     parser.add_argument(
-        "--quick", action="store_true", help="one round of a second: whether it runs, and about how fast"
+        "--peers", nargs="+", choices=[*PEERS, "all"], default=[], help="other systems to compare with (default none)"
     )
-    parser.add_argument("--out", type=Path, help="where the JSON file and the plots go (default .cache/bench/TIME)")
+    parser.add_argument("--rows", nargs="+", default=[], help="run only the rows with these numbers, such as: 1 4 10")
+    parser.add_argument("--rounds", type=int, default=3, help="number of rounds; medians are reported (default 3)")
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each trial (default 3)")
+    parser.add_argument(
+        "--megabytes", type=int, default=200, help="stream size for row 9 (default 200; the README uses 1000)"
+    )
+    parser.add_argument("--quick", action="store_true", help="run one round of one-second trials as a smoke test")
+    parser.add_argument("--out", type=Path, help="directory for results and plots (default .cache/bench/TIME)")
     options = parser.parse_args()
     if "all" in options.peers:
         options.peers = list(PEERS)
@@ -58,25 +62,25 @@ def arguments() -> argparse.Namespace:
 
 
 def need(peers: Sequence[str]) -> None:
-    """Say at once what is missing."""
+    """Exit before any measurement if a required program is not installed."""
     programs = ["wrk", *(NEEDS[peer] for peer in peers if peer in NEEDS)]
     path = os.environ["PATH"] + os.pathsep + "/usr/sbin"
     missing = [name for name in programs if shutil.which(name, path=path) is None]
     if missing:
-        raise SystemExit(f"not here: {', '.join(missing)}; `make bench PEERS=all` installs them")
+        raise SystemExit(f"missing programs: {', '.join(missing)}; install them with `make bench PEERS=all`")
 
 
 def one_node(stack: contextlib.ExitStack, folder: Path, options: argparse.Namespace) -> Sequence[Row]:
-    """Rows 1 to 3 and 7 to 11."""
+    """Start the single-node systems and return rows 1 to 3 and 7 to 11."""
     found = contenders(folder, {"ours", *options.peers})
     for contender in found:
         stack.enter_context(running(contender.server))
     redis = stack.enter_context(running_redis(folder / "redis")) if "redis" in options.peers else None
-    return list(single_node.rows({each.name: each for each in found}, redis, options.megabytes))
+    return list(single_node.rows({contender.name: contender for contender in found}, redis, options.megabytes))
 
 
 def three_node_rows(stack: contextlib.ExitStack, folder: Path, options: argparse.Namespace) -> Sequence[Row]:
-    """Rows 4, 5, 11 and 12."""
+    """Start the three-node systems and return rows 4, 5, 11 and 12."""
     cluster = stack.enter_context(running_cluster(folder=folder / "cluster"))
     etcd = stack.enter_context(running_etcd(folder / "etcd")) if "etcd" in options.peers else None
     files = contenders(folder, {"files"})[0] if "files" in options.peers else None
@@ -86,7 +90,7 @@ def three_node_rows(stack: contextlib.ExitStack, folder: Path, options: argparse
 
 
 def producers(stack: contextlib.ExitStack, folder: Path, options: argparse.Namespace) -> Sequence[Row]:
-    """Row 6."""
+    """Start the systems for the producer comparison and return row 6."""
     cluster = stack.enter_context(running_cluster(folder=folder / "cluster"))
     nats = stack.enter_context(running_nats(folder / "nats")) if "nats" in options.peers else None
     producing = three_nodes.Producing(cluster, nats)
@@ -106,7 +110,7 @@ def wanted(number: str, rows: Sequence[str]) -> bool:
 
 
 def take(rows: Sequence[Row], options: argparse.Namespace, found: dict[str, dict[str, list[Figures]]]) -> None:
-    """All rounds of the rows of a part."""
+    """Run all rounds of a group of rows, and add the measurements to ``found``."""
     for number in range(options.rounds):
         for row in rows if number == 0 else [each for each in rows if not each.once]:
             names = list(row.takes)
@@ -130,7 +134,7 @@ def noop() -> Iterator[str]:
 
 
 def ceiling(seconds: float) -> float:
-    """Appends a second that the load asks of a server that does nothing."""
+    """Return the load generator's maximum request rate, measured against a no-op server."""
     with noop() as url:
         return wrk([url], "append.lua", ["/v1/stream/x", "1"], 128, seconds)["rate"]
 
@@ -144,7 +148,7 @@ class _Called:
 
 
 def calls_s() -> float:
-    """How long this Python takes for a million objects with a call of a method each: the best of five, seconds."""
+    """Return the seconds needed for a million object allocations and method calls (best of five runs)."""
 
     def take() -> float:
         total, begun = 0, time.perf_counter()
@@ -156,7 +160,7 @@ def calls_s() -> float:
 
 
 def sync_ms(folder: Path) -> float:
-    """How long the disk takes to sync one small write: median, milliseconds."""
+    """Return the median latency of fdatasync after a small write, in milliseconds."""
     times = []
     with (folder / "syncs").open("wb", buffering=0) as file:
         for _ in range(SYNCED):
@@ -168,7 +172,7 @@ def sync_ms(folder: Path) -> float:
 
 
 def allow_files() -> None:
-    """Let this process, and those it starts, have as many open files as they may."""
+    """Raise the open file limit of this process and its children to 65,536, if the hard limit allows it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, max(soft, 65_536)), hard))
 
@@ -203,15 +207,13 @@ def main() -> int:
     judged = {row.number: verdicts(row, medians(found[row.number])) for row in rows}
     save(place, when, machine, options, found, judged)
     table = markdown(rows, found, judged)
-    print(f"{machine['cpus']} cores; one sync of the disk takes {machine['sync_ms']:.2f} ms.")
-    print(f"Python {machine['python']}: a million objects and calls of a method take {machine['calls_s']:.2f} s.")
-    print(f"A server that does nothing answers the load {machine['ceiling']:,.0f} times a second.")
+    print(f"{machine['cpus']} cores; an fsync takes {machine['sync_ms']:.2f} ms.")
+    print(f"Python {machine['python']}: a million object allocations and method calls take {machine['calls_s']:.2f} s.")
+    print(f"The load generator reaches {machine['ceiling']:,.0f} requests/s against a no-op server.")
     print(f"Medians of {options.rounds} rounds of {options.seconds:g} s.\n")
     print(table)
     made = plots(rows, found, place)
-    print(
-        f"\n{time.monotonic() - begun:.0f} s; all rounds{' and plots' if made else ''} are in {os.path.relpath(place)}"
-    )
+    print(f"\n{time.monotonic() - begun:.0f} s; results{' and plots' if made else ''} are in {os.path.relpath(place)}")
     return 0
 
 
@@ -224,14 +226,14 @@ def save(
     judged: dict[str, list[Verdict]],
 ) -> None:
     report = {
-        "when": when.isoformat(timespec="seconds"),
+        "timestamp": when.isoformat(timespec="seconds"),
         "machine": machine,
         "options": {"rounds": options.rounds, "seconds": options.seconds, "megabytes": options.megabytes},
         "medians": {number: medians(rounds) for number, rounds in found.items()},
         "targets": {
-            number: [{"target": each.target, "reached": each.reached, "met": each.met} for each in verdicts_]
+            number: [{"target": each.target, "actual": each.reached, "met": each.met} for each in verdicts_]
             for number, verdicts_ in judged.items()
         },
         "rounds": found,
     }
-    (place / "figures.json").write_text(json.dumps(report, indent=1) + "\n")
+    (place / "results.json").write_text(json.dumps(report, indent=1) + "\n")

@@ -1,4 +1,4 @@
-"""Rows of one node: ours beside the reference in memory and on files, and Redis (rows 1-3, 7-12)."""
+"""The single-node rows (1-3, 7-11), which compare this server with the reference server and Redis."""
 
 import threading
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ MESSAGES = 100
 
 
 def rows(found: dict[str, Contender], redis: Redis | None, catch_up_mb: int) -> Iterator[Row]:
-    """All of them, for the servers that run."""
+    """Yield the single-node rows for the running systems."""
     for contender in found.values():
         for streams in (1, 128):
             workloads.make_streams(contender, f"bench/{streams}/", streams)
@@ -50,34 +50,34 @@ def rows(found: dict[str, Contender], redis: Redis | None, catch_up_mb: int) -> 
     yield from fan_out(found)
     if ours is not None:
         port = ours.server.ports["http"]
-        take = partial(latency.woken, port, port, "bench/woken")
-        yield Row("11, one node", "append to a long-poll that waits, p50", "ms", {"ours": take}, most=2.0)
+        take = partial(latency.woken, port, port, "bench/long-poll")
+        yield Row("11, one node", "append to delivery at a waiting long-poll, p50", "ms", {"ours": take}, most=2.0)
 
 
 def traced_syncs(contender: Contender, _: float) -> Figures:
-    """From outside: no server need be believed. 0: it never synced."""
+    """Measure appends per fsync with strace, independently of the server's metrics. The result is 0 without fsyncs."""
     found = workloads.traced_syncs(contender, "bench/1/", 128, contender.server.folder / "strace.txt")
     if found is None:
-        raise LoadError("strace may not attach here")
+        raise LoadError("strace is not installed or is not permitted to attach")
     return {"rate": found["appends"] / found["calls"] if found["calls"] else 0.0}
 
 
 def batches(contender: Contender) -> Take:
-    """Row 7: idempotent producers over HTTP."""
+    """Return the trial for row 7: idempotent producers that send JSON batches over HTTP."""
     contender.create("bench/batches", "application/json")
 
     def take(seconds: float) -> Figures:
         words = ["/v1/stream/bench/batches", str(BATCH)]
         figures = wrk([contender.server.url], "batches.lua", words, PRODUCERS, seconds, threads=PRODUCERS)
         if figures["failed"]:
-            raise LoadError(f"{figures['failed']:.0f} batches were refused")
+            raise LoadError(f"{figures['failed']:.0f} batches were rejected")
         return figures | {"rate": BATCH * figures["rate"]}
 
     return take
 
 
 def small_reads(found: dict[str, Contender]) -> Row:
-    """Row 8."""
+    """Return row 8: repeated catch-up reads of a 1 KB stream."""
     for contender in found.values():
         contender.create("bench/small", "text/plain")
         for _ in range(10):
@@ -91,7 +91,7 @@ def small_reads(found: dict[str, Contender]) -> Row:
 
 
 def catch_up(contender: Contender, size: int, megabytes: int) -> Take:
-    """Row 9: one reader, page by page; and by how much the node's memory grows meanwhile."""
+    """Return the trial for row 9: one reader's catch-up throughput, and the node's memory growth during the read."""
     path = f"bench/catch-up-{size}"
     filled: list[bool] = []
 
@@ -115,13 +115,16 @@ def catch_up(contender: Contender, size: int, megabytes: int) -> Take:
         finally:
             watching.set()
             watcher.join()
-        return figures | {"grew_mib": max(most) - before}
+        return figures | {"growth_mib": max(most) - before}
 
     return take
 
 
 def fan_out(found: dict[str, Contender]) -> Iterator[Row]:
-    """Row 10. The reference on files does not deliver to 1,000 readers within a minute: it sits this out."""
+    """Yield the rows for SSE fan-out (10).
+
+    The file-backed reference server is excluded, because it cannot deliver to 1,000 readers within a minute.
+    """
     number = iter(range(1_000_000))
     rates: list[float] = []
 
@@ -138,7 +141,7 @@ def fan_out(found: dict[str, Contender]) -> Iterator[Row]:
         return
 
     def paced(seconds: float) -> Figures:
-        """At half of what was delivered at full speed just before."""
+        """Measure the latency at half of the delivery rate that the previous trial reached."""
         return latency.paced(found["ours"], f"bench/paced-{next(number)}", READERS, rates[-1] / 2 / READERS, seconds)
 
-    yield Row("10, delay", "the same at half that rate, p99", "ms", {"ours": paced}, most=50.0)
+    yield Row("10, delay", "delivery latency at half that rate, p99", "ms", {"ours": paced}, most=50.0)

@@ -1,4 +1,4 @@
-"""Rows of three nodes: ours beside three of etcd, of NATS, and the reference on files (rows 4-6, 11, 12)."""
+"""The three-node rows (4-6, 11, 12), which compare this server with etcd, NATS and the file-backed reference."""
 
 import asyncio
 import re
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 class At(Server):
-    """One node of a cluster, as a server that runs."""
+    """An adapter that presents one node of a running cluster as a ``Server``."""
 
     def __init__(self, url: str) -> None:
         http = int(url.rpartition(":")[2])
@@ -39,7 +39,7 @@ def leader_of(cluster: LocalCluster) -> Contender:
 
 
 def rows(cluster: LocalCluster, etcd: Etcd | None, files: Contender | None) -> Iterator[Row]:
-    """All but those of a Producer."""
+    """Yield all three-node rows except the producer comparison."""
     contender = leader_of(cluster)
     contender.create(f"{STREAM}0", "text/plain")
     for each in (files,) if files is not None else ():
@@ -49,16 +49,18 @@ def rows(cluster: LocalCluster, etcd: Etcd | None, files: Contender | None) -> I
         before, syncs = contender.tail(f"{STREAM}0"), contender.syncs() or 0
         found = wrk(urls, "append.lua", [f"/v1/stream/{STREAM}", "1"], connections, seconds)
         grown = contender.tail(f"{STREAM}0") - before
-        if found["failed"] or grown < found["good"] * workloads.SIZE:
-            raise LoadError(f"{found['good']:.0f} appends were acknowledged, {found['failed']:.0f} not: {grown} bytes")
-        return found | {"appends_per_sync": found["good"] / max(1, (contender.syncs() or 0) - syncs)}
+        if found["failed"] or grown < found["succeeded"] * workloads.SIZE:
+            raise LoadError(
+                f"{found['succeeded']:.0f} appends succeeded, {found['failed']:.0f} failed, {grown} bytes stored"
+            )
+        return found | {"appends_per_sync": found["succeeded"] / max(1, (contender.syncs() or 0) - syncs)}
 
     def puts(connections: int, seconds: float) -> Figures:
         assert etcd is not None
         before = etcd.revision()
         found = wrk([etcd.url], "put.lua", [encoded(b"bench"), encoded(b"x" * workloads.SIZE)], connections, seconds)
-        if found["failed"] or etcd.revision() - before < found["good"]:
-            raise LoadError("etcd counts fewer puts than it answered")
+        if found["failed"] or etcd.revision() - before < found["succeeded"]:
+            raise LoadError("etcd failed some puts, or stored fewer than it acknowledged")
         return found
 
     leader = contender.server.url
@@ -77,13 +79,14 @@ def rows(cluster: LocalCluster, etcd: Etcd | None, files: Contender | None) -> I
     yield Row("5", "3 nodes, spread over all, 128 connections", "appends/s", spread, {"to the leader": 0.8})
     follower = next(url for url in cluster.urls if url != leader)
     write_port, read_port = (int(url.rpartition(":")[2]) for url in (leader, follower))
-    take = partial(latency.woken, write_port, read_port, "bench/woken")
-    yield Row("11, 3 nodes", "append to a long-poll that waits at a follower, p50", "ms", {"ours": take}, most=4.0)
+    take = partial(latency.woken, write_port, read_port, "bench/long-poll")
+    title = "append to delivery at a waiting long-poll on a follower, p50"
+    yield Row("11, 3 nodes", title, "ms", {"ours": take}, most=4.0)
     yield overload(cluster)
 
 
 class Producing:
-    """Row 6: a Producer beside NATS JetStream, each on one connection, in a loop that is their own."""
+    """Row 6: the SDK's producer compared with NATS JetStream, each on one connection in a dedicated event loop."""
 
     def __init__(self, cluster: LocalCluster, nats: Nats | None) -> None:
         self._loop = asyncio.new_event_loop()
@@ -108,10 +111,10 @@ class Producing:
             if self.publisher is not None:
                 takes["nats"] = partial(self._theirs, window)
             ratios = {"nats": 1.0} if window >= 128 else {}
-            yield Row(f"6, {window}", f"SDK producer, 3 nodes, {window} under way", "records/s", takes, ratios)
+            yield Row(f"6, {window}", f"SDK producer, 3 nodes, {window} in flight", "records/s", takes, ratios)
 
     def ours(self, window: int, seconds: float) -> Figures:
-        """With so many records under way."""
+        """Measure the SDK's producer with ``window`` records in flight."""
         return {"rate": self._do(produce(self.producer, window, seconds))}
 
     def _theirs(self, window: int, seconds: float) -> Figures:
@@ -119,7 +122,7 @@ class Producing:
         return {"rate": self._do(self.publisher.publish(RECORD, window, seconds))}
 
     def close(self) -> None:
-        """Look whether NATS has what it answered."""
+        """Verify that NATS stored every acknowledged record, then close the clients and the event loop."""
         if self.publisher is not None:
             self._do(self.publisher.check())
         self._do(self.producer.aclose())
@@ -129,7 +132,7 @@ class Producing:
 
 
 def overload(cluster: LocalCluster) -> Row:
-    """Row 12: four times as many connections as saturate, each with many appends under way, and slow readers."""
+    """Return row 12: four times the connections that saturate the leader, with pipelining and stalled readers."""
 
     def take(seconds: float) -> Figures:
         contender = leader_of(cluster)
@@ -155,15 +158,15 @@ def overload(cluster: LocalCluster) -> Row:
             for reader in readers:
                 reader.close()
         if _term(cluster) != term:
-            raise LoadError("there was an election under load")
-        return found | {"rate": 100 * found["rate"] / peak, "grew_mib": max(most) - before}
+            raise LoadError("an election occurred under load")
+        return found | {"rate": 100 * found["rate"] / peak, "growth_mib": max(most) - before}
 
-    title = "512 connections x 16 appends under way, 100 readers that take nothing: % of the peak"
+    title = "512 connections x 16 appends in flight, 100 stalled readers: % of peak throughput"
     return Row("12", title, "%", {"ours": take}, least=80.0)
 
 
 def _term(cluster: LocalCluster) -> int:
-    """The term, as the nodes' probes tell it."""
+    """Return the median of the terms that the nodes' readiness endpoints report."""
     terms = []
     for url in cluster.urls:
         port = int(url.rpartition(":")[2]) + 3

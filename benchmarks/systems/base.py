@@ -1,4 +1,4 @@
-"""The servers compared, and how often each syncs its disk."""
+"""The Durable Streams servers under test, and ways to count their fsyncs."""
 
 import dataclasses
 import os
@@ -36,7 +36,7 @@ class Contender:
         self._expect("POST", path, {"content-type": "text/plain"}, body, {200, 204})
 
     def tail(self, path: str) -> int:
-        """The position in the tail's offset: how many bytes were stored, framing included where there is any."""
+        """Return the byte position of the stream's tail offset, including any framing that the server adds."""
         return int(self._expect("HEAD", path, {}, b"", {200})["stream-next-offset"].partition("_")[2])
 
     def _expect(self, method: str, path: str, headers: dict[str, str], body: bytes, good: set[int]) -> dict[str, str]:
@@ -46,13 +46,13 @@ class Contender:
             answer = connection.getresponse()
             answer.read()
             if answer.status not in good:
-                raise RuntimeError(f"{self.name}: {method} {path} was answered {answer.status}")
+                raise RuntimeError(f"{self.name}: {method} {path} failed with HTTP {answer.status}")
             return {name.lower(): value for name, value in answer.getheaders()}
         finally:
             connection.close()
 
     def syncs(self) -> int | None:
-        """Our own count of syncs, from /metrics; None where there is no such count."""
+        """Return the server's fsync count from /metrics, or None if it does not report one."""
         if isinstance(self.server, ReferenceServer):
             return None
         try:
@@ -74,7 +74,7 @@ def contenders(folder: Path, only: set[str]) -> list[Contender]:
 
 
 class Tracer:
-    """Counts a process's sync calls by strace, from outside: no server needs to be believed. Not for timed runs."""
+    """A counter of a process's fsync calls that uses strace instead of its metrics. It is too slow for timed runs."""
 
     def __init__(self, pid: int, report: Path) -> None:
         self._report = report
@@ -88,7 +88,7 @@ class Tracer:
         return shutil.which("strace") is not None
 
     def attached(self, limit: float = 10.0) -> bool:
-        """Wait until strace says so; it may not be allowed to."""
+        """Wait for strace to attach, and return whether it did. It may lack the permission."""
         assert self._child.stderr is not None
         said, deadline = b"", time.monotonic() + limit
         with selectors.DefaultSelector() as selector:
@@ -101,7 +101,7 @@ class Tracer:
         return b" attached" in said
 
     def count(self) -> int | None:
-        """Detach and answer how many calls there were."""
+        """Detach and return the number of calls, or None if strace does not exit."""
         self._child.send_signal(signal.SIGINT)
         try:
             self._child.communicate(timeout=20)

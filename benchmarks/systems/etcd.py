@@ -1,4 +1,4 @@
-"""Three etcd nodes on this machine, and their JSON gateway (Debian's etcd-server; its defaults, so it syncs)."""
+"""A local three-node etcd cluster (Debian's etcd-server, which fsyncs by default), used through its JSON gateway."""
 
 import base64
 import contextlib
@@ -15,7 +15,7 @@ from tests.support.server_process import LOOPBACK, READY_LIMIT, free_ports
 
 
 class Etcd:
-    """Three processes; ``url`` is the leader's."""
+    """The etcd processes. After ``wait_ready``, ``url`` is the leader's client URL."""
 
     def __init__(self, folder: Path, nodes: int = 3) -> None:
         program = shutil.which("etcd")
@@ -42,7 +42,7 @@ class Etcd:
                 self.url = next(url for url in self.urls if self._leads(url))
                 return
             if time.monotonic() > deadline:
-                raise SystemExit("etcd has no leader")
+                raise SystemExit("timed out waiting for etcd to elect a leader")
             time.sleep(0.1)
 
     def _leads(self, url: str) -> bool:
@@ -55,7 +55,7 @@ class Etcd:
             return json.load(answer)
 
     def revision(self) -> int:
-        """How many puts there were."""
+        """Return the store's revision, which increases by one with each put."""
         return int(self.ask(self.url, "kv/range", {"key": encoded(b"none")})["header"]["revision"])
 
     def close(self) -> None:

@@ -1,7 +1,7 @@
-"""Three nodes of NATS with JetStream on this machine (Debian's nats-server; its defaults), and a client for its wire.
+"""A local three-node NATS JetStream cluster (Debian's nats-server with default settings) and a minimal client.
 
-The client speaks just what publishing takes, over one connection, so that nothing but the server is measured: PUB with
-a place for the answer, and its answers counted (docs.nats.io, "Client Protocol" and "JetStream API").
+The client implements only publishing, over one connection, so that the server is the bottleneck. It sends PUB with a
+reply subject and counts the acknowledgements (docs.nats.io, "Client Protocol" and "JetStream API").
 """
 
 import asyncio
@@ -18,12 +18,12 @@ from typing import Any, Self
 from benchmarks.loadgen.wrk import LoadError
 from tests.support.server_process import LOOPBACK, READY_LIMIT, free_ports
 
-SUBJECT, INBOX = "bench.records", "answers"
+SUBJECT, INBOX = "bench.records", "replies"
 STREAM = {"name": "BENCH", "subjects": [SUBJECT], "num_replicas": 3, "storage": "file"}
 
 
 class Nats:
-    """Three processes; ``ports`` are for clients."""
+    """The NATS processes. ``ports`` holds their client ports."""
 
     def __init__(self, folder: Path, nodes: int = 3) -> None:
         program = shutil.which("nats-server") or shutil.which("nats-server", path="/usr/sbin")
@@ -46,7 +46,7 @@ class Nats:
         deadline = time.monotonic() + READY_LIMIT
         while not all(self._is_ready(port) for port in self._monitors):
             if time.monotonic() > deadline:
-                raise SystemExit("NATS has no leader")
+                raise SystemExit("timed out waiting for NATS to elect a leader")
             time.sleep(0.1)
 
     def _is_ready(self, port: int) -> bool:
@@ -66,7 +66,7 @@ class Nats:
 
 
 class Publisher:
-    """One connection, with so many records under way as the caller lets."""
+    """A JetStream publisher on one connection."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
@@ -81,21 +81,25 @@ class Publisher:
 
     @classmethod
     async def leading(cls, ports: list[int]) -> Self:
-        """Make the stream, and connect to the node that leads it."""
+        """Create the stream and connect to its leader."""
         anyone = await cls.connect(ports[0])
         made = await anyone.ask("STREAM.CREATE.BENCH", STREAM)
         anyone.close()
         return await cls.connect(ports[int(made["cluster"]["leader"].removeprefix("s"))])
 
     async def check(self) -> None:
-        """Raises LoadError: the stream has not got what was answered."""
+        """Close the connection after verifying the stream's message count.
+
+        Raises:
+            LoadError: The count differs from the number of acknowledged records.
+        """
         state = (await self.ask("STREAM.INFO.BENCH", {}))["state"]
         if state["messages"] != self.stored:
-            raise LoadError(f"NATS answered {self.stored} records, and holds {state['messages']}")
+            raise LoadError(f"NATS acknowledged {self.stored} records but stores {state['messages']}")
         self.close()
 
     async def ask(self, what: str, body: dict[str, Any]) -> dict[str, Any]:
-        """One request to JetStream."""
+        """Send a JetStream API request and return its response."""
         text = json.dumps(body).encode()
         self._writer.write(b"PUB $JS.API.%s %s %d\r\n%s\r\n" % (what.encode(), INBOX.encode(), len(text), text))
         while not (line := await self._reader.readline()).startswith(b"MSG "):
@@ -109,7 +113,7 @@ class Publisher:
         return answer
 
     async def publish(self, record: bytes, window: int, seconds: float) -> float:
-        """Records a second, ``window`` of them under way; every one is answered at the end."""
+        """Publish with ``window`` records in flight, await all acknowledgements, and return the records per second."""
         frame = b"PUB %s %s %d\r\n%s\r\n" % (SUBJECT.encode(), INBOX.encode(), len(record), record)
         begun = time.perf_counter()
         sent = answered = 0

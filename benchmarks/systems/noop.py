@@ -1,5 +1,7 @@
-"""python -m benchmarks.systems.noop PORT: answers every append at once, and does nothing: what a load can ask for at
-most."""
+"""A no-op HTTP server that acknowledges every request, for measuring the load generator's maximum rate.
+
+Usage: python -m benchmarks.systems.noop PORT
+"""
 
 import asyncio
 import sys
@@ -11,7 +13,7 @@ ANSWER = b"HTTP/1.1 204 No Content\r\n\r\n"
 
 
 class Nothing(asyncio.Protocol):
-    """One connection."""
+    """A connection that responds to each request line with HTTP 204."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)

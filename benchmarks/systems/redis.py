@@ -1,4 +1,4 @@
-"""Redis Streams that sync each append, on this machine (Debian's redis-server), and the load that comes with it."""
+"""A local Redis (Debian's redis-server) that fsyncs every append, loaded with redis-benchmark."""
 
 import contextlib
 import shutil
@@ -14,11 +14,11 @@ from tests.support.server_process import LOOPBACK, READY_LIMIT, free_ports
 
 SIZE = 100
 FIRST = 2_000
-"""Appends of the take that tells how many make up so many seconds."""
+"""Appends in the calibration run, which determines the request count for the requested duration."""
 
 
 class Redis:
-    """One process."""
+    """A redis-server process."""
 
     def __init__(self, folder: Path) -> None:
         program = shutil.which("redis-server")
@@ -32,9 +32,9 @@ class Redis:
 
     def wait_ready(self) -> None:
         deadline = time.monotonic() + READY_LIMIT
-        while not self._answers():  # redis-benchmark spins for ever where nobody listens.
+        while not self._answers():  # redis-benchmark spins forever if nothing listens on the port.
             if time.monotonic() > deadline:
-                raise SystemExit("Redis does not answer")
+                raise SystemExit("timed out waiting for Redis to respond")
             time.sleep(0.1)
 
     def _answers(self) -> bool:
@@ -44,7 +44,7 @@ class Redis:
         return False
 
     def _run(self, connections: int, count: int) -> float | None:
-        """Appends a second; each connection waits for its answer before it sends the next."""
+        """Return the appends per second with one request in flight per connection, or None if the run fails."""
         command = ["redis-benchmark", "-p", str(self.port), "-c", str(connections), "-n", str(count), "--csv"]
         command += ["XADD", "bench", "*", "f", "x" * SIZE]
         done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
@@ -52,7 +52,7 @@ class Redis:
         return float(rows[-1][1]) if rows and done.returncode == 0 else None
 
     def appends(self, connections: int, seconds: float) -> Figures:
-        """XADD of 100 bytes to one stream."""
+        """Measure XADD commands of 100 bytes to one stream."""
         rate = self._run(connections, FIRST)
         rate = self._run(connections, round(rate * seconds)) if rate else None
         if rate is None:

@@ -1,4 +1,4 @@
-"""Tests of the benchmark report: verdicts, tables, plots and trend estimates."""
+"""Tests of the benchmarks' pure logic: target evaluation, row selection and report rendering."""
 
 from pathlib import Path
 
@@ -27,10 +27,10 @@ def test_who_was_not_measured_is_not_judged() -> None:
     ]
 
 
-@pytest.mark.parametrize(("reached", "met", "at_half"), [(1.9, True, True), (3.9, False, True), (4.1, False, False)])
-def test_of_what_had_better_be_little_half_is_twice_as_much(reached: float, met: bool, at_half: bool) -> None:
-    verdict = verdicts(Row("11", "wait", "ms", {}, most=2.0), {"ours": {"rate": reached}})[0]
-    assert (verdict.met, verdict.at_half) == (met, at_half)
+@pytest.mark.parametrize(("actual", "met", "within_2x"), [(1.9, True, True), (3.9, False, True), (4.1, False, False)])
+def test_of_what_had_better_be_little_half_is_twice_as_much(actual: float, met: bool, within_2x: bool) -> None:
+    verdict = verdicts(Row("11", "wait", "ms", {}, most=2.0), {"ours": {"rate": actual}})[0]
+    assert (verdict.met, verdict.at_half) == (met, within_2x)
 
 
 def test_the_table_has_medians_and_what_was_reached() -> None:
@@ -39,7 +39,7 @@ def test_the_table_has_medians_and_what_was_reached() -> None:
     judged = {"1": verdicts(FASTER, medians(found["1"]))}
     line = markdown([FASTER, Row("2", "not run", "x", {})], found, judged).splitlines()[-1]
     assert line == (
-        "| 1 | appends | 1,000 (50.0 a sync) appends/s | reference, on files 100 | >= 20 x files: 10.00, missed |"
+        "| 1 | appends | 1,000 (50.0 per fsync) appends/s | reference, file-backed 100 | >= 20 x files: 10.00, missed |"
     )
 
 

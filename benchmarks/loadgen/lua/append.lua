@@ -1,6 +1,7 @@
--- wrk -s append.lua URL -- PREFIX STREAMS: appends of 100 bytes, to the streams in turn.
+-- wrk -s append.lua URL -- PREFIX STREAMS
+-- Append 100 bytes per request, round-robin across the streams.
 dofile(debug.getinfo(1, "S").source:match("^@?(.*/)") .. "report.lua")
-local requests, turn = {}, 0
+local requests, index = {}, 0
 
 function init(args)
   local headers = { ["content-type"] = "text/plain" }
@@ -10,6 +11,6 @@ function init(args)
 end
 
 function request()
-  turn = turn % #requests + 1
-  return requests[turn]
+  index = index % #requests + 1
+  return requests[index]
 end

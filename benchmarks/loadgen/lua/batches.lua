@@ -1,4 +1,5 @@
--- wrk -s batches.lua URL -- PATH MESSAGES: idempotent batches of JSON messages; each thread, of one connection, is a producer.
+-- wrk -s batches.lua URL -- PATH MESSAGES
+-- Append batches of JSON messages. Each thread has one connection and acts as one idempotent producer.
 dofile(debug.getinfo(1, "S").source:match("^@?(.*/)") .. "report.lua")
 local threads = 0
 
@@ -13,7 +14,7 @@ function init(args)
     messages[number] = string.format('{"n":%d,"text":"%s"}', number, string.rep("x", 80))
   end
   path, body = args[1], "[" .. table.concat(messages, ",") .. "]"
-  seq = id == 1 and -2 or -1  -- wrk looks at one request of the first thread, and sends it to nobody
+  seq = id == 1 and -2 or -1  -- wrk generates one request on the first thread to validate it, and never sends it
   run = string.format("%x-%d", os.time(), math.random(1, 1000000000) + id)
 end
 

@@ -1,4 +1,5 @@
--- wrk -s put.lua URL -- KEY VALUE: puts of one key, in base64, as the JSON gateway of etcd takes them.
+-- wrk -s put.lua URL -- KEY VALUE
+-- Put one key repeatedly through etcd's JSON gateway. KEY and VALUE are in base64.
 dofile(debug.getinfo(1, "S").source:match("^@?(.*/)") .. "report.lua")
 local put
 

@@ -1,4 +1,5 @@
--- wrk -s read.lua URL -- TARGET: reads of one target, again and again.
+-- wrk -s read.lua URL -- TARGET
+-- Read one request target repeatedly.
 dofile(debug.getinfo(1, "S").source:match("^@?(.*/)") .. "report.lua")
 local read
 

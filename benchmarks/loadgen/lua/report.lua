@@ -1,4 +1,4 @@
--- What each script of wrk prints at its end.
+-- Print the result line that wrk.py parses. Every script includes this file.
 function done(summary, latency)
   local errors = summary.errors
   io.write(string.format(
