@@ -125,9 +125,7 @@ def main() -> int:
         for name, pid in pids.items():
             seconds, switches = (now - then for now, then in zip(used(pid), before[name], strict=True))
             role = " (leader)" if name == cluster.leader() else " (follower)" if name in cluster.names else ""
-            print(
-                f"{name}{role}: {1000 * seconds / rounds:.2f} ms CPU, {switches / rounds:.0f} context switches per round"
-            )
+            print(f"{name}{role}: {1000 * seconds / rounds:.2f} ms CPU, {switches / rounds:.0f} switches per round")
         follower = next((name for name in cluster.names if name != cluster.leader()), None)
         watched = {"leader": cluster.pids[cluster.leader()]}
         watched |= {"follower": cluster.pids[follower]} if follower is not None else {}

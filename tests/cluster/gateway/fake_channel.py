@@ -196,7 +196,7 @@ def transport_to(node: Node) -> GrpcTransport:
 
 
 class Gateway:
-    """A standalone gateway in front of one node."""
+    """A standalone gateway that is connected to a single in-process node."""
 
     def __init__(self, world: World, limits: Limits | None = None) -> None:
         limits = limits or world.limits
