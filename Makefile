@@ -101,12 +101,12 @@ test-nightly: preflight node ## Everything else, in the parts below; needs root 
 
 nightly-simulation: sim ## Simulated clusters under faults (SEEDS=200)
 
-nightly-planted: planted ## Every planted bug must be caught
+nightly-planted: planted ## Mutation testing: insert known bugs one at a time; the tests must catch each
 
 nightly-conformance: node ## The official suite on the remaining topologies; tests of its runner
 	$(NIGHTLY) -n 3
 
-nightly-chaos: dev ## Each kind of fault in a three-node cluster under load
+nightly-chaos: dev ## Inject each kind of fault into a three-node cluster under load
 	@$(REQUIRE) $(COMPILER) $(NETNS)
 	$(NIGHTLY)
 
@@ -180,7 +180,7 @@ packaging: dev ## Run the packaging tests of all tiers
 chart: helm-binaries ## Render the chart with Helm 3 and 4 and validate it (ARGS=--rewrite updates the golden files)
 	$(PYTEST) tests/helm $(ARGS)
 
-planted: dev ## Check that planted bugs are caught; see docs/planted-bugs.md (ARGS="BUG ...", ARGS=--record)
+planted: dev ## Run mutation testing with known bugs; see docs/planted-bugs.md (ARGS="BUG ...", ARGS=--record)
 	@$(REQUIRE) $(COMPILER)
 	$(BIN)/python -m tests.mutation $(ARGS)
 

@@ -4,7 +4,8 @@ The base install needs only grpcio, protobuf and shtab. The server is in the ``[
 imports it. The public API is the names exported here, which include every exception, the modules ``sync``, ``tokens``
 and ``subscriptions.webhooks``, and the packages ``admin``, ``ai``, ``state``, ``testing`` and ``yjs``.
 
-Each of these imports only from the lines above it, which import-linter enforces:
+The modules and packages are layers, listed here from lowest to highest. Each imports only lower layers; import-linter
+enforces this.
 
 - ``errors``, ``types``, ``tokens``: exceptions, values and token minting.
 - ``_internal``: encoding, parsing and retry helpers.

@@ -1,7 +1,7 @@
 """The Durable Streams server: a Raft-replicated node, and a stateless HTTP gateway.
 
-The only public name is ``EmbeddedNode``, which runs a node inside another program. Each package imports only packages
-listed before it; import-linter enforces this (see ``pyproject.toml``).
+The only public name is ``EmbeddedNode``, which runs a node inside another program. The packages are layers, listed
+here from lowest to highest. Each imports only lower layers; import-linter enforces this (see ``pyproject.toml``).
 
 - ``common``: IDs, errors, limits and clocks.
 - ``egress``: the outbound HTTP client and its URL allowlist.

@@ -1,29 +1,38 @@
-"""Fuzzing: everything that reads bytes it did not write, given bytes that nobody would.
+"""Fuzz tests for every parser and decoder of untrusted input.
 
-A *target* (``engine.Target``, the table is in ``targets``) is one surface and what must hold of it. Its ``check`` takes
-any bytes and asserts properties, not only that nothing is raised: what is accepted obeys the bounds and can be stored,
-what is refused is refused with the documented error, what was encoded comes back, and where there is a second opinion
-(Python's ``json``, h11, a calendar by hand, a reader written from the specification) the two agree.
+A *target* (``engine.Target``; all are listed in ``targets``) pairs one input surface with the properties that it must
+satisfy. Its ``check`` function takes arbitrary bytes and asserts more than the absence of exceptions:
+
+- Accepted input is within the limits and can be stored.
+- Rejected input raises the documented error.
+- Encoded values round-trip.
+- The result matches a reference implementation where one exists: Python's ``json``, h11, a separate date calculation,
+  or a parser written from the specification.
 
 ====================  ==================================================================================
-module                targets
+Module                Targets
 ====================  ==================================================================================
-``requests``          append, create, read, list, headers, paths, caching: the pure HTTP decoders
-``wire``              wire, splits, ops: a whole connection in simulated time, down to an in-memory store
-``simulated``         the socket, the clock and the node, for ``wire``
-``responses``         the strict reader of what the server sends, for ``wire``
-``json_text``         json, json_pieces: JSON mode against Python's parser
-``events``            sse: server-sent events, read back
-``stored``            values, damage, sealed, keys: what is in the database
-``files``             wal, synced_batch, seq_keys, format: what is beside it
-``configuration``     config, settings: flags, environment, TOML
+``requests``          append, create, read, list, headers, paths, caching: the sans-I/O HTTP decoders
+``wire``              wire, splits, ops: a full HTTP connection in virtual time, with an in-memory store
+``grpc_requests``     grpc: write requests of the gRPC API
+``peer_rpc``          peer_rpc: bootstrap and membership messages between nodes
+``auth``              token, claims, scopes, policy: JWTs, scopes and the auth file
+``json_text``         json, json_pieces, json_repeated: JSON mode, compared with Python's parser
+``events``            sse: round trip of server-sent events
+``yjs_updates``       updates: validation and merging of Yjs updates
+``storage_codecs``    values, corruption, checksums, keys: the contents of the database
+``files``             wal, synced_batch, seq_keys, format, identity: the files of a data directory
+``configuration``     config, settings: flags, environment variables and TOML
 ====================  ==================================================================================
 
-Two ways to run them. ``test_targets`` (in ``make unit``) tries the corpus and some thousand seeded mutations of it, the
-same each time. ``make fuzz MINUTES=60`` or ``INPUTS=10000000`` is a campaign: coverage-guided by atheris (libFuzzer for
-Python), or with the same seeded mutations where there is no atheris; ``ARGS="wire json"`` picks targets. It keeps its
-corpus in ``.cache/fuzz``. What breaks a target is printed as a test to paste. ``ARGS=--keep`` then puts the smallest
-inputs that reach every line reached into ``corpus/``, one escaped line each, for the next campaign and the unit tests.
+There are two ways to run the targets:
 
-A finding becomes a named test beside the tests of the module at fault, which is seen to fail, and then is fixed.
+- ``test_targets`` runs the corpus and a few thousand deterministic mutations of it under pytest.
+- ``make fuzz MINUTES=60`` (or ``INPUTS=10000000``) runs a campaign. It is coverage-guided if atheris (libFuzzer for
+  Python) is installed, and uses seeded mutations otherwise. ``ARGS="wire json"`` selects targets. The working corpus is
+  in ``.cache/fuzz``. With ``ARGS=--keep``, the smallest inputs that add coverage are saved to ``corpus/``, one escaped
+  input per line, for later campaigns and for ``test_targets``.
+
+A campaign prints each failing input as a test function. Add it to the tests of the faulty module under a descriptive
+name, confirm that it fails, and then fix the bug.
 """

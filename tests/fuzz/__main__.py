@@ -1,4 +1,4 @@
-"""A campaign: ``python -m tests.fuzz [--minutes M | --inputs N] [TARGET ...]``."""
+"""Run a fuzzing campaign: ``python -m tests.fuzz [--minutes M | --inputs N] [TARGET ...]``."""
 
 import argparse
 import contextlib
@@ -15,19 +15,19 @@ from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 
-from tests.fuzz import distil
+from tests.fuzz import minimize
 from tests.fuzz.engine import Target, mutations, regression_test
 from tests.fuzz.targets import TARGETS
 
 CACHE = Path(".cache/fuzz")
 HANG_S = 20
-"""An input that takes longer is a finding."""
+"""An input that takes longer than this counts as a failure."""
 MEMORY_MB = 2048
 
 
 @dataclass
 class Report:
-    """What became of one target."""
+    """The results for one target."""
 
     target: Target
     inputs: int = 0
@@ -43,7 +43,7 @@ class Report:
         )
 
 
-HEADER = f"{'target':<14}{'inputs':>12}{'seconds':>9}{'a second':>11}{'edges':>8}{'found':>7}"
+HEADER = f"{'target':<14}{'inputs':>12}{'seconds':>9}{'inputs/s':>11}{'edges':>8}{'failed':>7}"
 
 
 def main() -> int:
@@ -67,24 +67,24 @@ def main() -> int:
         for each in report.found:
             print(f"\n{each}\n", flush=True)
         if options.keep:
-            print(f"    corpus: {distil.keep(target, folder(target, 'corpus'))} inputs beside the seeds", flush=True)
+            print(f"    corpus: {minimize.keep(target, folder(target, 'corpus'))} inputs plus the seeds", flush=True)
     total = sum(report.inputs for report in reports)
-    print(f"{'in all':<14}{total:>12,}{sum(report.seconds for report in reports):>9.0f}")
+    print(f"{'total':<14}{total:>12,}{sum(report.seconds for report in reports):>9.0f}")
     return 1 if any(report.found for report in reports) else 0
 
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make fuzz", description=__doc__)
     bound = parser.add_mutually_exclusive_group()
-    bound.add_argument("--minutes", type=float, help="for how long, all targets together (10 unless --inputs is given)")
-    bound.add_argument("--inputs", type=int, help="how many inputs, all targets together")
-    parser.add_argument("--seed", type=int, help="a number from 1 on; printed, and another each time unless given")
-    parser.add_argument("--mutations", action="store_true", help="do without atheris")
-    parser.add_argument("--keep", action="store_true", help="put what reached further into tests/fuzz/corpus")
+    bound.add_argument("--minutes", type=float, help="total duration for all targets (default: 10, unless --inputs)")
+    bound.add_argument("--inputs", type=int, help="total number of inputs for all targets")
+    parser.add_argument("--seed", type=int, help="random seed, at least 1 (default: derived from the current time)")
+    parser.add_argument("--mutations", action="store_true", help="use seeded mutations instead of atheris")
+    parser.add_argument("--keep", action="store_true", help="save inputs that add coverage to tests/fuzz/corpus")
     parser.add_argument("targets", nargs="*", metavar="TARGET", help=", ".join(TARGETS))
     options = parser.parse_args()
     if unknown := set(options.targets) - set(TARGETS):
-        parser.error(f"no target is named {', '.join(sorted(unknown))}")
+        parser.error(f"unknown targets: {', '.join(sorted(unknown))}")
     if not options.minutes and not options.inputs:
         options.minutes = 10.0
     return options
@@ -92,7 +92,7 @@ def arguments() -> argparse.Namespace:
 
 @dataclass(frozen=True)
 class Bounds:
-    """When a target has had its share."""
+    """One target's share of the campaign, as a number of inputs or a duration."""
 
     inputs: int | None
     seconds: float | None
@@ -104,7 +104,7 @@ def folder(target: Target, kind: str) -> Path:
     return path
 
 
-# --- With atheris.
+# --- Coverage-guided fuzzing with atheris
 
 
 def run_guided(target: Target, bounds: Bounds, seed: int) -> Report:
@@ -125,9 +125,9 @@ def run_guided(target: Target, bounds: Bounds, seed: int) -> Report:
         f"-runs={bounds.inputs}" if bounds.inputs is not None else f"-max_total_time={int(bounds.seconds or 1)}",
         str(corpus),
     ]
-    command = [sys.executable, "-W", "error", "-m", "tests.fuzz.guided", target.name, *flags]
+    command = [sys.executable, "-W", "error", "-m", "tests.fuzz.atheris_runner", target.name, *flags]
     began = time.monotonic()
-    # libFuzzer ends without a goodbye: what its targets leave behind is taken away here.
+    # libFuzzer exits without running atexit handlers, so the targets' temporary files are removed here.
     with log.open("wb") as output, tempfile.TemporaryDirectory() as temporary:
         environment = {**os.environ, "TMPDIR": temporary}
         code = subprocess.run(command, stdout=output, stderr=output, env=environment, check=False).returncode
@@ -137,7 +137,7 @@ def run_guided(target: Target, bounds: Bounds, seed: int) -> Report:
     report.edges = last_number(rb"cov: (\d+)", said)
     report.found = [explained(target, path) for path in sorted(found.iterdir()) if not path.name.startswith("slow")]
     if code and not report.found:
-        report.found.append(f"the fuzzer ended with code {code}, see {log}:\n{said[-2000:]}")
+        report.found.append(f"the fuzzer exited with code {code}; see {log}:\n{said[-2000:]}")
     return report
 
 
@@ -147,7 +147,7 @@ def last_number(pattern: bytes, said: str) -> int:
 
 
 def dictionary(target: Target) -> Path:
-    """The target's tokens in libFuzzer's own form."""
+    """Write the target's tokens as a libFuzzer dictionary and return its path."""
     path = CACHE / target.name / "tokens"
     lines = ["".join(f"\\x{byte:02x}" for byte in token) for token in dict.fromkeys(target.tokens) if len(token) <= 64]
     path.write_text("".join(f'"{line}"\n' for line in lines), "ascii")
@@ -155,17 +155,17 @@ def dictionary(target: Target) -> Path:
 
 
 def explained(target: Target, path: Path) -> str:
-    """An input that the fuzzer put aside, tried again here, as a test."""
+    """Rerun an input that the fuzzer saved, and return the source of a test that reproduces the failure."""
     data = path.read_bytes()
     try:
         with hang_is_an_error():
             target.check(data)
-    except Exception as error:  # whatever it is, it is what there is to say
+    except Exception as error:  # Any exception is a failure to report.
         return regression_test(target, data, f"{type(error).__name__}: {error}")
     return regression_test(target, data, f"{path.name}: does not fail when run alone")
 
 
-# --- Without.
+# --- Seeded mutations, without atheris
 
 
 def run_mutations(target: Target, bounds: Bounds, seed: int) -> Report:
@@ -176,7 +176,7 @@ def run_mutations(target: Target, bounds: Bounds, seed: int) -> Report:
         try:
             with hang_is_an_error():
                 target.check(data)
-        except Exception as error:  # the finding
+        except Exception as error:  # Any exception is a failure to report.
             report.found.append(regression_test(target, data, f"{type(error).__name__}: {error}"))
             break
         report.seconds = time.monotonic() - began
@@ -187,10 +187,10 @@ def run_mutations(target: Target, bounds: Bounds, seed: int) -> Report:
 
 @contextlib.contextmanager
 def hang_is_an_error() -> Iterator[None]:
-    """Raise in the middle of what takes too long."""
+    """Raise ``TimeoutError`` in the block if it runs longer than ``HANG_S``."""
 
     def expired(*_: object) -> None:
-        raise TimeoutError(f"more than {HANG_S} s")
+        raise TimeoutError(f"input took more than {HANG_S} s")
 
     kept = signal.signal(signal.SIGALRM, expired)
     signal.setitimer(signal.ITIMER_REAL, HANG_S)

@@ -1,6 +1,6 @@
-"""Settings: any flags, environment and file are a configuration or a ``ConfigError`` that says what is wrong.
+"""Fuzz targets for settings: any flags, environment and file yield a valid configuration or a ``ConfigError``.
 
-An input is lines of ``--flag value`` and ``NAME=value``, a line ``---``, and the file.
+An input consists of ``--flag value`` and ``NAME=value`` lines, then a ``---`` line, then the TOML file.
 """
 
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.prefix_policies import NO_POLICY, parse_policies
 from durable_streams_cluster.config.schema import Address, is_service_link, parse_address, parse_duration
 from durable_streams_cluster.http_api import paths
-from tests.fuzz.refusals import told
+from tests.fuzz.assertions import told
 
 LIMITS = Limits()
 RULED = (
@@ -54,7 +54,7 @@ def check_config(data: bytes) -> None:
         assert address.is_loopback or config.allow_unauthenticated or config.auth_file or config.tls or config.peer_tls
     assert not Address(config.advertise, 0).is_wildcard
     if config.public_url is not None:
-        assert all("!" <= each <= "~" for each in config.public_url), "it becomes part of a header"
+        assert all("!" <= each <= "~" for each in config.public_url), "the URL is not valid in a header"
     for warning in config.warnings:
         assert warning.startswith(("ignored unknown environment variables: ", "cors-origins: "))
 
@@ -68,7 +68,7 @@ def loaded(flags: dict[str, str], environ: dict[str, str], file: str | None) -> 
 
 
 def check_settings(data: bytes) -> None:
-    """Each parser on the same text: a value in bounds, or ValueError with the rule."""
+    """Check that each setting parser either returns a value within its limits or raises ``ValueError``."""
     text = data.decode("utf-8", "surrogateescape")
     host = parsed(parse_host, text)
     assert host is None or host == text
@@ -85,7 +85,7 @@ def check_settings(data: bytes) -> None:
         for prefix in policies.by_prefix:
             assert policies.of(prefix) == policies.by_prefix[prefix]
             path = prefix if len(prefix.encode()) == LIMITS.max_path_bytes else prefix + "x"
-            assert paths.stream_path(quote(path).encode(), LIMITS.max_path_bytes) == path, "a prefix that fits no path"
+            assert paths.stream_path(quote(path).encode(), LIMITS.max_path_bytes) == path, "no path matches the prefix"
         prefixes = [prefix for prefix in policies.by_prefix if text.startswith(prefix)]
         assert policies.of(text) == (policies.by_prefix[max(prefixes, key=len)] if prefixes else NO_POLICY)
     size = parsed(parse_size, text)

@@ -1,4 +1,4 @@
-"""What a target is, its corpus, and inputs without a coverage-guided fuzzer: seeded mutations of the corpus."""
+"""The fuzz target type, its corpus, and a seeded mutator that works without coverage guidance."""
 
 import hashlib
 import random
@@ -11,11 +11,16 @@ CORPUS = Path(__file__).parent / "corpus"
 
 @dataclass(frozen=True)
 class Target:
-    """One surface.
+    """An input surface and the properties that it must satisfy.
 
-    ``check`` takes an input and asserts what must hold of it: whatever it raises is a finding. ``seeds`` are inputs
-    that get far; ``tokens`` are pieces that random bytes would not hit. ``weight``: how many inputs of a campaign are
-    its own, beside the others' weights. ``quick``: how many inputs the unit tests try.
+    Attributes:
+        name: The name on the command line, and of the corpus file.
+        check: Asserts the properties for one input. Any exception is a failure.
+        seeds: Hand-written inputs that reach deep into the code under test.
+        tokens: Dictionary entries, which random mutation is unlikely to produce.
+        max_len: The maximum input size in bytes.
+        weight: The target's share of a campaign, relative to the weights of the other targets.
+        quick: The number of mutated inputs that ``test_targets`` runs.
     """
 
     name: str
@@ -27,14 +32,14 @@ class Target:
     quick: int = 3000
 
     def corpus(self) -> list[bytes]:
-        """The seeds, and what earlier campaigns found to reach further."""
+        """Return the seeds and the inputs that earlier campaigns saved."""
         path = CORPUS / f"{self.name}.txt"
         lines = path.read_text("ascii").splitlines() if path.exists() else []
         return [*self.seeds, *map(unescaped, lines)]
 
 
 def escaped(data: bytes) -> str:
-    """Bytes as one line of ASCII, as they stand in a bytes literal."""
+    """Encode bytes as one line of ASCII, with the escapes of a bytes literal."""
     return repr(data)[2:-1]
 
 
@@ -43,7 +48,7 @@ def unescaped(line: str) -> bytes:
 
 
 def mutations(target: Target, seed: int) -> Iterator[bytes]:
-    """The corpus itself, then inputs made from it, without end; the same seed makes the same ones."""
+    """Yield the corpus and then endless mutations of it. The same seed yields the same inputs."""
     corpus = target.corpus()
     yield b""
     yield from corpus
@@ -83,7 +88,7 @@ def _mutated(data: bytearray, rng: random.Random, corpus: list[bytes], tokens: t
 
 
 def regression_test(target: Target, data: bytes, error: str) -> str:
-    """A test to paste, for an input that broke a target."""
+    """Return the source of a test that reproduces a failing input."""
     name = hashlib.sha256(data).hexdigest()[:8]
     shown = "".join(f"    # {line}\n" for line in error.strip().splitlines()[-3:])
     return f"def test_{target.name}_{name}() -> None:\n{shown}    TARGETS[{target.name!r}].check({data!r})\n"

@@ -1,4 +1,4 @@
-"""Server-sent events: a reader written from the WHATWG specification (HTML 9.2) gets back exactly what was stored."""
+"""Fuzz target for server-sent events: a parser that follows WHATWG HTML 9.2 must recover the stored data."""
 
 import base64
 import json
@@ -11,7 +11,7 @@ from durable_streams_cluster.http_api import sse
 from durable_streams_cluster.streams import json_mode
 from durable_streams_cluster.streams.json_mode import InvalidJson
 from durable_streams_cluster.streams.offsets import MAX_PART, Offset
-from tests.fuzz.draw import Draw
+from tests.fuzz.data_provider import Draw
 from tests.fuzz.json_text import values
 from tests.support.records import alone, together
 
@@ -27,7 +27,7 @@ class Event:
 
 
 def events(stream: bytes) -> Iterator[Event]:
-    """The events of a whole stream, by the letter of 9.2.6; fields that ours never sends are a finding."""
+    """Parse a complete event stream as in WHATWG HTML 9.2.6. Fail on fields that the server never sends."""
     kind, data = "", b""
     for line in re.split(rb"\r\n|\r|\n", stream):
         if not line:
@@ -39,18 +39,18 @@ def events(stream: bytes) -> Iterator[Event]:
             assert line == b": keep-alive", line
             continue
         name, colon, value = line.partition(b":")
-        assert colon, f"a field without a value: {line!r}"
+        assert colon, f"field has no value: {line!r}"
         value = value.removeprefix(b" ")
         if name == b"event":
             kind = value.decode()
         else:
-            assert name == b"data", f"a field that we never send: {line!r}"
+            assert name == b"data", f"unexpected field: {line!r}"
             data += value + b"\n"
-    assert not data, "the last event was not ended"
+    assert not data, "the last event is not terminated"
 
 
 def check_sse(data: bytes) -> None:
-    """Pages of one stream's appends, encoded in slices of any size and read back."""
+    """Check that the pages of a stream round-trip, whatever slice size the encoder uses."""
     draw = Draw(data)
     kept, sse.SLICE_BYTES = sse.SLICE_BYTES, 3 * (1 + draw.byte() % 8)
     kind = draw.pick(TYPES)
@@ -76,11 +76,11 @@ def drawn(draw: Draw, kind: str) -> Page | None:
 
 
 def check_pages(pages: list[Page], draw: Draw) -> None:
-    """A reader gets each page's data and where it stands; read on, lines of text are those of the whole stream."""
+    """Check that the client receives each page's data and offset, and that line endings survive page boundaries."""
     text = not any(page.is_json or page.content_type in BINARY for page in pages)
     before = b""
     for page in pages:
-        # As ``runtime.service`` does: the page before has ended the line already.
+        # As in ``service.local``: skip a leading LF if the previous page ended with CR.
         page.after_cr = text and before[-1:] == b"\r" and page.bodies[:1] != [] and page.bodies[0][:1] == b"\n"
         before = b"".join(page.bodies) or before
     cursor = str(draw.integer(10**18))
@@ -116,5 +116,5 @@ def check_data(page: Page, sent: bytes, data: bytes) -> None:
 
 
 def normalised(text: bytes) -> bytes:
-    """With the line ends that an event stream has."""
+    """Convert CRLF and CR to LF, as an SSE parser does."""
     return text.replace(b"\r\n", b"\n").replace(b"\r", b"\n")

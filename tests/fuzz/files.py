@@ -1,4 +1,4 @@
-"""The small files of a data directory, and the walk over the records of a write-ahead log."""
+"""Fuzz targets for the metadata files of a data directory and for the write-ahead log scanner."""
 
 import atexit
 import io
@@ -20,8 +20,8 @@ from durable_streams_cluster.storage.rocksdb.wal_recovery import (
     find_pitfall,
     turn_key,
 )
-from tests.fuzz.draw import Draw
-from tests.fuzz.refusals import told
+from tests.fuzz.assertions import told
+from tests.fuzz.data_provider import Draw
 
 SLOT = 4096
 BLOCK = 32 * 1024
@@ -29,14 +29,14 @@ BLOCK = 32 * 1024
 
 @cache
 def folder() -> Path:
-    """One directory for all inputs of this process; removed at its end."""
+    """Return a temporary directory that all inputs share. It is removed when the process exits."""
     made = tempfile.mkdtemp(prefix="fuzz-")
     atexit.register(shutil.rmtree, made, ignore_errors=True)
     return Path(made)
 
 
 def put(name: str, content: bytes) -> Path:
-    """A file of that content; a new one, for some file systems sync what is cut to nothing and written again."""
+    """Write a new file. Replace it instead of truncating it, because some file systems fsync after a truncation."""
     path = folder() / name
     path.unlink(missing_ok=True)
     path.write_bytes(content)
@@ -44,7 +44,7 @@ def put(name: str, content: bytes) -> Path:
 
 
 class InMemory:
-    """As much of a ``Path`` as is opened for reading."""
+    """A fake ``Path`` that supports only opening for reading."""
 
     def __init__(self, content: bytes) -> None:
         self.content = content
@@ -55,7 +55,7 @@ class InMemory:
 
 
 def check_wal(data: bytes) -> None:
-    """What is found is the first header of a kind that ours never are, or the first zeros before another header."""
+    """Check that the scanner finds the first unsupported record type, or the first zeros that precede a record."""
     content = log_file(Draw(data))
     for each in (content, data):
         found = find_pitfall(cast("Any", InMemory(each)))
@@ -67,7 +67,7 @@ def check_wal(data: bytes) -> None:
 
 
 def log_file(draw: Draw) -> bytes:
-    """Records of drawn types and lengths, over as many blocks as they fill."""
+    """Build a write-ahead log of up to about four blocks, with arbitrary record types and lengths."""
     made = bytearray()
     while draw.at < len(draw.data) and len(made) < 4 * BLOCK:
         checksum, length, kind = draw.take(4), draw.integer(BLOCK), draw.byte()
@@ -79,7 +79,10 @@ def log_file(draw: Draw) -> bytes:
 
 
 def walk(content: bytes) -> Any:
-    """Every header that a reader comes by: its place and type. Zeros (None) end a block; so do its last 6 bytes."""
+    """Yield the offset and type of every record header.
+
+    A zero header (type ``None``) ends its block. The last 6 bytes of a block are too short to hold a header.
+    """
     for start in range(0, len(content), BLOCK):
         rest = content[start : start + BLOCK]
         at = start
@@ -94,7 +97,10 @@ def walk(content: bytes) -> Any:
 
 
 def check_synced_batch(data: bytes) -> None:
-    """The newest of the records that are whole; with none, the file is refused. One bit turned loses one record."""
+    """Check that the newest intact record wins, and that a file without one is rejected.
+
+    A single bit flip must invalidate only one of the two records.
+    """
     draw = Draw(data)
     one, two, bit = draw.integer(), draw.integer(), draw.integer(2 * 20 * 8 - 1)
     records = [wal_recovery._pack(one), wal_recovery._pack(two)]
@@ -118,8 +124,8 @@ def opened(content: bytes) -> int | None:
     return record.turn
 
 
-def check_seq_keys(data: bytes) -> None:
-    """Only the newest turns, all of them and no other, pass."""
+def check_sequence_keys(data: bytes) -> None:
+    """Check that the keys are accepted only if they are exactly the last ``SEQ_WINDOW`` sequence numbers."""
     draw = Draw(data)
     if draw.flag():
         newest = draw.integer(2**63)
@@ -143,7 +149,7 @@ def check_seq_keys(data: bytes) -> None:
 
 
 def check_format(data: bytes) -> None:
-    """The file ``format`` of a directory with data: this version's, or refused with the next step, and left alone."""
+    """Check that the ``format`` file is either supported or rejected with recovery advice, and is never modified."""
     path = folder() / "data"
     (path / "db").mkdir(parents=True, exist_ok=True)
     put("data/format", data)
@@ -158,9 +164,9 @@ def check_format(data: bytes) -> None:
 
 
 def check_identity(data: bytes) -> None:
-    """The file ``identity``: who a directory is, read again as it was written; or refused, and left alone."""
+    """Check that the ``identity`` file either round-trips, or is rejected and left unmodified."""
     text, _, rest = data.partition(b"\n")
-    data = text + b"\n%08x\n" % crc32(text) if rest else data  # No input would ever find the checksum.
+    data = text + b"\n%08x\n" % crc32(text) if rest else data  # The fuzzer would never guess the checksum.
     place = put("identity", data)
     file = IdentityFile(place.parent)
     try:

@@ -1,4 +1,4 @@
-"""JSON mode against Python's ``json``: the same texts are accepted, and a record is the same messages."""
+"""Fuzz targets that compare JSON mode with Python's ``json``: both must accept the same texts and messages."""
 
 import json
 import re
@@ -7,11 +7,11 @@ from typing import Any, NoReturn
 
 from durable_streams_cluster.streams import json_mode
 from durable_streams_cluster.streams.json_mode import InvalidJson
-from tests.fuzz.draw import Draw
-from tests.fuzz.refusals import told
+from tests.fuzz.assertions import told
+from tests.fuzz.data_provider import Draw
 
 DEEP = 200
-"""Nesting that must be accepted; the parser may refuse what is deeper."""
+"""The nesting depth that must be accepted. The parser may reject deeper input."""
 
 PIECES = (
     *(b"[", b"]", b"{", b"}", b",", b":", b'"', b" ", b"\n", b"\t", b"\r", b"\\", b"\\u", b"\\ud83d", b"\\udE00"),
@@ -28,14 +28,18 @@ def cut_after(record: bytes, count: int) -> int | None:
 
 
 def values(body: bytes) -> Any:
-    """Numbers as written, objects as pairs, so that neither digits nor repeated names are lost. Raises ValueError."""
+    """Parse JSON losslessly: numbers stay text, and objects become lists of pairs, which keeps duplicate keys.
+
+    Raises:
+        ValueError: The body is not valid JSON.
+    """
 
     def refuse(name: str) -> NoReturn:
         raise ValueError(name)
 
     text = body.decode()
     if text.startswith("\ufeff"):
-        raise ValueError("a byte order mark")
+        raise ValueError("unexpected byte order mark")
     return json.loads(
         text,
         parse_constant=refuse,
@@ -50,7 +54,7 @@ def _number(digits: str) -> tuple[str, str]:
 
 
 def depth(body: bytes) -> int:
-    """The deepest nesting, or more."""
+    """Estimate the nesting depth by counting all brackets, including those in strings."""
     found = deepest = 0
     for each in re.findall(rb"[\[\]{}]", body):
         found += 1 if each in b"[{" else -1
@@ -59,7 +63,7 @@ def depth(body: bytes) -> int:
 
 
 def check_pieces(data: bytes) -> None:
-    """Each byte of the input stands for a piece of JSON: most inputs are nearly valid."""
+    """Check a text in which each input byte selects a JSON fragment, so that most inputs are nearly valid."""
     check_json(b"".join(PIECES[byte % len(PIECES)] for byte in data))
 
 
@@ -67,9 +71,9 @@ LARGE = 256 * 1024
 
 
 def check_repeated(data: bytes) -> None:
-    """A large body of one thing over and over: whatever it is, it takes time in proportion to its size.
+    """Check that a large, repetitive body is processed in linear time.
 
-    The fuzzer ends what takes much longer; with the square of this size nothing would be done in time.
+    At this size, a quadratic algorithm exceeds the fuzzer's timeout.
     """
     draw = Draw(data)
     before, over, after = (b"".join(draw.several(lambda: draw.pick(PIECES), most)) for most in (6, 5, 6))
@@ -96,10 +100,10 @@ def check_json(body: bytes) -> None:
     try:
         value = values(body)
     except RecursionError:
-        refused(body)  # or taken: Python's parser is out of its depth, and cannot tell
+        refused(body)  # Python's parser hit its recursion limit, so either result is allowed.
         return
     except ValueError:
-        assert refused(body), f"accepted, and is not JSON: {body!r}"
+        assert refused(body), f"accepted invalid JSON: {body!r}"
         return
     if error := refused(body):
         told(error, "nested too deeply")
@@ -107,7 +111,7 @@ def check_json(body: bytes) -> None:
         return
     record = json_mode.record(body)
     messages = value if isinstance(value, list) else [value]
-    assert values(b"[" + record + b"]") == messages, "the record is the messages"
+    assert values(b"[" + record + b"]") == messages, "the record differs from the messages"
     assert record == record.strip(b" \t\r\n")
     check_cuts(record, messages)
 

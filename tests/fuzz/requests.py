@@ -1,6 +1,6 @@
-"""HTTP requests, as values: the pure decoders refuse with ``BadRequest`` only, and what they accept is in bounds.
+"""Fuzz targets for the HTTP request decoders: they raise only ``BadRequest``, and accept only values within limits.
 
-An input is a path (or a query), a line feed, header lines, an empty line, and the body.
+An input consists of a path or query, a line feed, header lines, an empty line, and the body.
 """
 
 import json
@@ -32,7 +32,7 @@ from durable_streams_cluster.streams.outcomes import (
     StreamClosed,
     TypeMismatch,
 )
-from tests.fuzz.draw import Draw
+from tests.fuzz.data_provider import Draw
 from tests.support.records import alone
 
 LIMITS = replace(
@@ -43,7 +43,7 @@ ROOT = b"/mounted"
 
 
 def parts(data: bytes) -> tuple[bytes, RawHeaders, bytes]:
-    """The first line, the headers, and the body of an input."""
+    """Split an input into its first line, its headers and its body."""
     head, _, body = data.partition(b"\n\n")
     first, *lines = head.split(b"\n")
     pairs = (line.partition(b":") for line in lines)
@@ -51,14 +51,14 @@ def parts(data: bytes) -> tuple[bytes, RawHeaders, bytes]:
 
 
 def sendable(response: Response) -> None:
-    """``gateway.exchange`` turns a control character in a header into a 500."""
+    """Assert that the response headers are valid. The HTTP server turns a control character in one into a 500."""
     for name, value in response.headers:
         assert re.fullmatch(rb"[a-z0-9-]+", name), name
         assert re.fullmatch(rb"[\t\x20-\x7e\x80-\xff]*", value), value
 
 
 def refused(error: BadRequest) -> None:
-    """The refusal can be sent, says what is wrong, and is the client's fault."""
+    """Assert that the error becomes a valid 4xx response with a code, a field and a message."""
     response = responses.bad_request(error)
     sendable(response)
     assert response.status in (400, 404, 414), response.status
@@ -69,7 +69,7 @@ def refused(error: BadRequest) -> None:
 
 
 def indexed(raw: RawHeaders) -> Headers:
-    """The headers by name; none that may come once is there twice."""
+    """Index the headers by name, and assert that no single-valued header was accepted twice."""
     headers = h.index(raw)
     names = [name for name, _ in raw]
     assert all(names.count(name) < 2 for name in h.ONCE)
@@ -77,7 +77,7 @@ def indexed(raw: RawHeaders) -> Headers:
 
 
 def stored(command: Command) -> None:
-    """What is accepted can be put into the log and read back."""
+    """Assert that an accepted command round-trips through the log encoding."""
     proposal = Proposal(Origin(), command)
     assert codecs.decode_proposals(codecs.encode_proposals([proposal])) == [proposal]
 
@@ -92,7 +92,7 @@ def check_append(data: bytes) -> None:
         refused(error)
         return
     stored(command)
-    assert command.body or command.close, "an empty append"
+    assert command.body or command.close, "accepted an empty append"
     assert bool(command.body) == bool(body)
     check_type(command.content_type, command.body, body)
     assert command.stream_seq is None or 0 < len(command.stream_seq) <= LIMITS.max_stream_seq_bytes
@@ -177,7 +177,7 @@ def check_read(data: bytes) -> None:
 
 
 def check_list(data: bytes) -> None:
-    """A list names a part of the paths, in order: those that begin with the prefix and come behind ``after``."""
+    """Check that a listing covers exactly the paths that start with the prefix and sort after ``after``."""
     try:
         request = requests.decode_list(data)
     except BadRequest as error:
@@ -201,7 +201,7 @@ SOME = ("a", "a/b", "a0", "b", "\u00e9", "\U0001f600", "~")
 
 
 def check_path(path: str) -> None:
-    """An accepted path, however it is percent-encoded, is itself; and it names one thing only."""
+    """Check that an accepted path is canonical, and that different percent-encodings of it decode to the same path."""
     encoded = path.encode()
     assert 0 < len(encoded) <= LIMITS.max_path_bytes
     assert not re.search(r"[\x00-\x1f\x7f]", path)
@@ -233,7 +233,7 @@ def check_paths(data: bytes) -> None:
 
 
 def check_headers(data: bytes) -> None:
-    """One parser, chosen by the first byte, and a value."""
+    """Check one header parser. The first byte selects the parser, and the rest is the header value."""
     which, value = data[:1], data[1:]
     try:
         match which[0] % 8 if which else 0:
@@ -289,7 +289,7 @@ def check_expires_at(value: bytes) -> None:
 
 
 def unix_ms(*groups: bytes | None) -> int | None:
-    """Unix milliseconds of the groups of an RFC 3339 timestamp, by hand; None when there is no such moment."""
+    """Convert the regex groups of an RFC 3339 timestamp to Unix milliseconds, or return ``None`` if it is invalid."""
     year, month, day, hour, minute, second = (int(each or b"") for each in groups[:6])
     fraction, sign, zone_hour, zone_minute = groups[6:]
     try:
@@ -321,7 +321,7 @@ def check_if_match(value: bytes) -> None:
 
 
 def check_caching(data: bytes) -> None:
-    """A cursor always moves, an ETag matches itself and no other page's, a cached answer ends with its stream."""
+    """Check that cursors advance, that an ETag matches only its own page, and that ``max-age`` respects expiry."""
     draw = Draw(data)
     wall_ms, jitter = draw.integer(2**48), Random(draw.byte()).random()
     asked = draw.text()

@@ -1,4 +1,4 @@
-"""A strict reader of the responses on one connection: what it does not know by name is a finding."""
+"""A strict parser for the HTTP responses on one connection. It fails on anything that the server should not send."""
 
 import re
 from dataclasses import dataclass, field
@@ -11,7 +11,7 @@ NAMES = frozenset(
     b"stream-sse-data-encoding stream-ttl stream-up-to-date transfer-encoding x-accel-buffering "
     b"x-content-type-options".split()
 )
-"""Every header that this server sends; another one came in with somebody's bytes."""
+"""Every header that the server sends. Any other header indicates header injection."""
 
 _STATUS = re.compile(rb"HTTP/1\.1 ([1-5][0-9]{2}) [A-Za-z' -]*")
 _VALUE = re.compile(rb"[\x21-\x7e\x80-\xff](?:[\t\x20-\x7e\x80-\xff]*[\x21-\x7e\x80-\xff])?")
@@ -29,10 +29,10 @@ class Response:
 
 
 def read(sent: bytes, methods: list[str]) -> list[Response]:
-    """The responses in ``sent``; ``methods`` are those of the requests that were run, one for each response.
+    """Parse the responses in ``sent``. The last one may be truncated.
 
-    One more may follow: the refusal of what came after them; when that was a HEAD, it has no content. The last one may
-    be cut off.
+    ``methods`` holds the method of each request that reached the application, one per response. One extra response may
+    follow, which rejects the next request. It has no body if that request was a HEAD.
     """
     found: list[Response] = []
     rest = sent
@@ -50,12 +50,12 @@ def _one(data: bytes, method: str) -> tuple[Response, bytes]:
         head, end, rest = data.partition(b"\r\n\r\n")
         first, *lines = head.split(b"\r\n")
         match = _STATUS.fullmatch(first)
-        assert match, f"no status line: {first!r}"
+        assert match, f"invalid status line: {first!r}"
         status = int(match[1])
-        assert end, "a head leaves whole"
+        assert end, "the response head is truncated"
         if status >= 200:
             break
-        assert (status, lines) == (100, []), "the only interim response is 100, with nothing to say"
+        assert (status, lines) == (100, []), "an interim response must be a 100 without headers"
         interim.append(status)
         data = rest
         if not data:
@@ -69,21 +69,21 @@ def _headers(lines: list[bytes]) -> dict[bytes, bytes]:
     for line in lines:
         name, colon, value = line.partition(b": ")
         assert colon
-        assert name in NAMES, f"a header that this server does not send: {line!r}"
-        assert name not in found, f"sent twice: {line!r}"
+        assert name in NAMES, f"unexpected header: {line!r}"
+        assert name not in found, f"duplicate header: {line!r}"
         assert _VALUE.fullmatch(value), line
         found[name] = value
     return found
 
 
 def _body(response: Response, rest: bytes, method: str) -> bytes:
-    """Take the body off ``rest`` (RFC 9112 6.3); returns what follows it."""
+    """Consume the body from ``rest`` (RFC 9112 6.3) and return the remaining bytes."""
     headers = response.headers
     length, coding = headers.get(b"content-length"), headers.get(b"transfer-encoding")
-    assert length is None or coding is None, "two framings"
+    assert length is None or coding is None, "both Content-Length and Transfer-Encoding are set"
     if response.status in (204, 304):
         assert coding is None
-        assert length is None, "a response without content has no length"
+        assert length is None, "a 204 or 304 response must not have Content-Length"
         return rest
     if method == "HEAD":
         response.bodiless = True
@@ -106,13 +106,13 @@ def _chunks(response: Response, rest: bytes) -> bytes:
             response.complete = False
             assert re.fullmatch(rb"[0-9a-f]*\r?", line)
             return b""
-        assert re.fullmatch(rb"0|[1-9a-f][0-9a-f]*", line), f"no chunk size: {line!r}"
+        assert re.fullmatch(rb"0|[1-9a-f][0-9a-f]*", line), f"invalid chunk size: {line!r}"
         size = int(line, 16)
         response.body += after[:size]
         if len(after) < size + 2:
             response.complete = False
             return b""
-        assert after[size : size + 2] == b"\r\n", "a chunk ends"
+        assert after[size : size + 2] == b"\r\n", "the chunk does not end with CRLF"
         rest = after[size + 2 :]
         if size == 0:
             return rest

@@ -1,4 +1,4 @@
-"""Inputs that get far, and the pieces that random bytes would not hit; beside them the corpus found by campaigns."""
+"""Hand-written seed inputs and dictionary tokens. Inputs that campaigns discovered are in ``corpus/``."""
 
 from durable_streams_cluster.config.schema import SETTINGS as ALL_SETTINGS
 from durable_streams_cluster.storage.rocksdb import wal_recovery
@@ -80,7 +80,7 @@ def _batch(epoch: int, seq: int, more: bytes = b"") -> bytes:
 
 CLOSED = b"GET /v1/stream/c?offset=now&live=long-poll" + HOST + b"\r\n"
 SOFT = b"/v1/stream/j" + HOST + b"\r\n"
-"""A stream with a fork."""
+"""The target and headers of a request for a stream that has a fork, so that deleting it is a soft delete."""
 STORIES = (
     _batch(0, 0) + _batch(0, 1) + _batch(0, 0) + _batch(0, 5) + _batch(1, 1) + _batch(1, 0) + _batch(0, 2),
     _batch(0, 0) + _batch(0, 1, b"Stream-Closed: true\r\n") * 2 + _batch(0, 2) + _batch(0, 1),
@@ -109,12 +109,12 @@ WAYS = (
     *(b"\0\0", b"\0\1", b"\1\2", b"\x11\3", b"\2\4", b"\4\5", b"\x0c\6", b"\x13\7", b"\x20\1", b"\x40\0", b"\x42\1"),
 )
 SESSIONS = (
-    *(WAYS[place % len(WAYS)] + request for place, request in enumerate(REQUESTS)),
-    *(b"\0\1" + story for story in STORIES),
+    *(WAYS[index % len(WAYS)] + request for index, request in enumerate(REQUESTS)),
+    *(b"\0\1" + scenario for scenario in STORIES),
     b"\0\1" + b"".join(REQUESTS[:6]),
     b"\x11\0" + b"".join(REQUESTS[9:17]),
     b"\0\0" + REQUESTS[0] * 40,
-    b"\0\2" + b"".join(REQUESTS[place] for place in (13, 11, 13, 3, 1)),
+    b"\0\2" + b"".join(REQUESTS[index] for index in (13, 11, 13, 3, 1)),
 )
 WIRE = (
     *(
@@ -169,7 +169,7 @@ JSON = (
 
 VALUE_ORDER = ("meta", "producer", "applied", "command 0 Create", "membership")
 STORED = (
-    *(bytes([which]) + VALUES[name][1][1:] for which, name in enumerate(VALUE_ORDER)),
+    *(bytes([index]) + VALUES[name][1][1:] for index, name in enumerate(VALUE_ORDER)),
     *(b"\3" + stored[1:] for name, (_, stored, _) in VALUES.items() if name.startswith("command")),
 )
 MSGPACK = (
@@ -267,7 +267,7 @@ WAL = (
 TURNS = (
     b"\x80\5\x80\6\x80\x10",
     wal_recovery._pack(7).ljust(4096, b"\0") + wal_recovery._pack(8),
-    b"".join(wal_recovery.turn_key(turn) for turn in range(1, 65)),
+    b"".join(wal_recovery.turn_key(seq) for seq in range(1, 65)),
     b"\1\x80\7",
 )
 FORMATS = (
@@ -338,7 +338,7 @@ CALLS = tuple(
         )
     )
 )
-"""Batches of Write."""
+"""Serialized ``WriteRequestBatch`` messages."""
 
 POLICIES = (
     POLICY.encode(),

@@ -1,22 +1,22 @@
-"""Every target: what to check, and what to begin with."""
+"""The registry of fuzz targets, with their check functions, seeds and dictionaries."""
 
 from collections.abc import Mapping
 
 from durable_streams_cluster.storage.rocksdb import wal_recovery
 from tests.cluster.storage.test_codecs import STORED
 from tests.fuzz import (
-    access,
-    calls,
+    auth,
     configuration,
     events,
     files,
-    introductions,
+    grpc_requests,
     json_text,
+    peer_rpc,
     requests,
     seeds,
-    stored,
-    updates,
+    storage_codecs,
     wire,
+    yjs_updates,
 )
 from tests.fuzz.engine import Target
 
@@ -159,11 +159,11 @@ _ALL = (
         ),
         (b"\r\n", b"\r", b"\n", b" ", b"data:", b"event: control", b"\n\n", b":", b"id:", b"\0", b"\xef\xbb\xbf"),
     ),
-    Target("values", stored.check_values, seeds.STORED, seeds.MSGPACK, weight=16),
-    Target("damage", stored.check_damage, seeds.NOISE, (b"\x80", b"\xff", b"\x40\0"), weight=10),
+    Target("values", storage_codecs.check_values, seeds.STORED, seeds.MSGPACK, weight=16),
+    Target("corruption", storage_codecs.check_damage, seeds.NOISE, (b"\x80", b"\xff", b"\x40\0"), weight=10),
     Target(
-        "sealed",
-        stored.check_sealed,
+        "checksums",
+        storage_codecs.check_sealed,
         (
             *seeds.NOISE,
             bytes(12) + STORED["entry"][1],
@@ -174,7 +174,7 @@ _ALL = (
     ),
     Target(
         "keys",
-        stored.check_keys,
+        storage_codecs.check_keys,
         (
             *seeds.NOISE,
             b"E" + bytes(8),
@@ -197,7 +197,7 @@ _ALL = (
     ),
     Target(
         "seq_keys",
-        files.check_seq_keys,
+        files.check_sequence_keys,
         (*seeds.TURNS[2:], *seeds.NOISE),
         (b"\0" * 7, b"\0" * 8),
         quick=500,
@@ -236,14 +236,14 @@ _ALL = (
         quick=400,
     ),
     Target(
-        "introductions",
-        introductions.check_introductions,
+        "peer_rpc",
+        peer_rpc.check_introductions,
         seeds.INTRODUCTIONS,
         (b"\x0a\x02n1", b"\x10\x01", b"\x12", b"\x1a", b"\x22", b"h:1", b"\0", b"\xff" * 9 + b"\x01", b"[::1]:1"),
     ),
     Target(
-        "calls",
-        calls.check_calls,
+        "grpc",
+        grpc_requests.check_calls,
         seeds.CALLS,
         (
             b"\x0a",
@@ -262,15 +262,15 @@ _ALL = (
     ),
     Target(
         "token",
-        access.check_token,
-        (access.TOKEN.encode(), access.signed(access.GOOD, b'{"alg":"none"}').encode(), b"a.b.c"),
+        auth.check_token,
+        (auth.TOKEN.encode(), auth.signed(auth.GOOD, b'{"alg":"none"}').encode(), b"a.b.c"),
         (b".", b"=", b"-", b"_", b"eyJ", b"e30", b"bm9uZQ"),
         weight=8,
     ),
     Target(
         "claims",
-        access.check_claims,
-        (b'{"alg":"HS256"}\n' + access.GOOD, b'{"alg":"none"}\n{}', b'{"alg":"HS256","crit":["b64"],"b64":false}\n{}'),
+        auth.check_claims,
+        (b'{"alg":"HS256"}\n' + auth.GOOD, b'{"alg":"none"}\n{}', b'{"alg":"HS256","crit":["b64"],"b64":false}\n{}'),
         (
             *(b'"exp":', b'"nbf":', b'"iss":', b'"sub":', b'"aud":', b'"scope":', b'"alg":', b'"kid":', b'"crit":'),
             *(b"1e999", b"-1", b"true", b"null", b"[]", b"{}", b'"read:*"', b'"durable-streams"', b"NaN", b"\xff"),
@@ -278,8 +278,8 @@ _ALL = (
         weight=8,
     ),
     Target(
-        "grants",
-        access.check_grants,
+        "scopes",
+        auth.check_grants,
         (
             b"read:chats/42\nchats/42",
             b"all:*\na",
@@ -292,8 +292,8 @@ _ALL = (
         max_len=128,
         weight=4,
     ),
-    Target("updates", updates.check_updates, seeds.UPDATES, seeds.UPDATE_TOKENS, max_len=300, weight=8),
-    Target("policy", access.check_policy, seeds.POLICIES, seeds.TOML_TOKENS, max_len=3000, weight=5, quick=700),
+    Target("updates", yjs_updates.check_updates, seeds.UPDATES, seeds.UPDATE_TOKENS, max_len=300, weight=8),
+    Target("policy", auth.check_policy, seeds.POLICIES, seeds.TOML_TOKENS, max_len=3000, weight=5, quick=700),
     Target("config", configuration.check_config, seeds.CONFIGS, seeds.TOML_TOKENS, max_len=3000, weight=5, quick=700),
     Target(
         "settings",

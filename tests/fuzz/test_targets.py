@@ -1,4 +1,4 @@
-"""Every target on its corpus and on seeded mutations of it: the form of fuzzing that runs everywhere, each time."""
+"""Deterministic fuzzing under pytest: every target runs on its corpus and on seeded mutations of it."""
 
 import json
 import re
@@ -15,8 +15,7 @@ import pytest
 
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.auth import jwt_verifier, policy, scopes
-from durable_streams_cluster.config import node, prefix_policies
-from durable_streams_cluster.config import sources as given
+from durable_streams_cluster.config import node, prefix_policies, sources
 from durable_streams_cluster.features.yjs import merge
 from durable_streams_cluster.http_api import caching, headers, paths, sse
 from durable_streams_cluster.http_api.app import GatewayApp
@@ -26,17 +25,17 @@ from durable_streams_cluster.storage import codecs, data_dir, identity, keys
 from durable_streams_cluster.storage.rocksdb import wal_recovery
 from durable_streams_cluster.streams import json_mode
 from durable_streams_cluster.transport import rpc_codec
-from tests.fuzz import distil, engine
+from tests.fuzz import engine, minimize
 from tests.fuzz.engine import Target, escaped, mutations, regression_test, unescaped
 from tests.fuzz.targets import TARGETS
 
 
 def finding(target: Target, rounds: int = 1) -> str | None:
-    """What breaks the target first, of the inputs that are always tried; of more of them with more ``rounds``."""
+    """Return a test that reproduces the first failing input, or ``None``. ``rounds`` multiplies the input count."""
     for data in islice(mutations(target, seed=1), 1 + len(target.corpus()) + target.quick * rounds):
         try:
             target.check(data)
-        except Exception as error:  # with an input that shows it, whatever it is
+        except Exception as error:  # Any exception is a failure to report.
             return regression_test(target, data, f"{type(error).__name__}: {error}")
     return None
 
@@ -57,26 +56,31 @@ def leaking(hold: Callable[..., None]) -> Callable[..., None]:
     return lambda self, size: hold(self, size + 1)
 
 
-# A target, and a bug that it must see: what to replace, and with what.
+# Bugs that the targets must detect, as (target name, object to patch, attribute name, faulty replacement).
 PLANTED: list[tuple[str, object, str, object]] = [
     ("json", json_mode, "_SURROGATE", re.compile(rb"\\u[dD][89ab][0-9a-fA-F]{2}")),
     ("json", json_mode, "_check_utf8", lambda body: None),
     ("json_pieces", json_mode, "find_message_end", one_too_many(json_mode.find_message_end)),
     ("json_pieces", json_mode, "_NEXT_TOP_LEVEL", re.compile(rb"[^\[\]{},]*(?:(,)|([\[{])|([\]}])|\Z)")),
-    ("updates", merge, "_without_gaps", iter),
+    ("updates", merge, "_fill_gaps", iter),
     ("paths", validation, "has_control_char", lambda text: "\0" in text),
-    ("paths", paths, "_BROKEN_ESCAPE", re.compile(rb"%$")),
+    ("paths", paths, "_INVALID_ESCAPE", re.compile(rb"%$")),
     ("list", validation, "has_control_char", lambda text: False),
-    ("token", jwt_verifier, "_claims", lambda token, *_: jwt.decode(token, options={"verify_signature": False})),
-    ("claims", jwt_verifier, "_until", lambda claims, now_s: 1 << 40),
-    ("grants", scopes, "_place", lambda text, where: where),
-    ("policy", policy, "_secret", lambda where, text: text.encode()),
-    ("calls", validation, "check_single_precondition", lambda append, *names: append),
+    (
+        "token",
+        jwt_verifier,
+        "_verify_signature",
+        lambda token, *_: jwt.decode(token, options={"verify_signature": False}),
+    ),
+    ("claims", jwt_verifier, "_check_validity_period", lambda claims, now_s: 1 << 40),
+    ("scopes", scopes, "_decode_path", lambda text, path: path),
+    ("policy", policy, "_parse_secret", lambda location, text: text.encode()),
+    ("grpc", validation, "check_single_precondition", lambda append, *names: append),
     ("list", keys, "listing_range", lambda prefix, after: (b"L" + after.encode(), b"L" + prefix.encode() + b"\xff")),
     ("headers", headers, "_INTEGER", re.compile(rb"[0-9]+")),
     ("headers", validation, "EXPIRES_AT_LIMIT_MS", 2**62),
-    ("append", headers, "stream_seq", lambda given, limits: given.get(b"stream-seq")),
-    ("append", headers, "if_match", lambda given: None if b"producer-id" in given else given.get(b"if-match")),
+    ("append", headers, "stream_seq", lambda values, limits: values.get(b"stream-seq")),
+    ("append", headers, "if_match", lambda values: None if b"producer-id" in values else values.get(b"if-match")),
     ("create", headers, "MAX_TTL_S", 2**60),
     ("append", headers, "index", dict),
     ("caching", caching, "_interval", lambda wall_ms: (wall_ms - caching.CURSOR_EPOCH_MS) // 20_000),
@@ -84,8 +88,8 @@ PLANTED: list[tuple[str, object, str, object]] = [
     ("sse", sse, "is_binary", lambda content_type: False),
     ("sse", sse, "control_event", lambda page, cursor: b'event: control\ndata: {"a":1}\n\n'),
     ("values", codecs, "record_time", lambda value: 0),
-    ("sealed", codecs, "crc32", lambda data: 0),
-    ("sealed", codecs, "entry_crc", lambda entry: entry.crc),
+    ("checksums", codecs, "crc32", lambda data: 0),
+    ("checksums", codecs, "entry_crc", lambda entry: entry.crc),
     ("keys", keys, "_RECORD", Struct("<cHIQcQ")),
     ("keys", keys, "_unpack", lambda layout, data, what: layout.unpack(data)),
     ("wal", wal_recovery, "_RECYCLABLE_TYPES", frozenset({5, 6, 7, 8})),
@@ -93,15 +97,20 @@ PLANTED: list[tuple[str, object, str, object]] = [
     ("synced_batch", wal_recovery, "_unpack", lambda content, at: int.from_bytes(content[at + 8 : at + 16], "big")),
     ("format", data_dir, "_parse_format", lambda text: json.loads(text)["format"]),
     ("identity", identity, "_decode", identity._decoder.decode),
-    ("introductions", rpc_codec, "parse_address", lambda text: None),
-    ("introductions", rpc_codec, "_incarnation", lambda number: number),
-    ("config", given, "_is_plain", lambda value: True),
+    ("peer_rpc", rpc_codec, "parse_address", lambda text: None),
+    ("peer_rpc", rpc_codec, "_validate_instance_id", lambda number: number),
+    ("config", sources, "_is_string_or_int64", lambda value: True),
     ("config", node, "parse_url", lambda text: text or None),
-    ("settings", prefix_policies, "_never_fits", lambda prefix: None),
+    ("settings", prefix_policies, "_unmatchable_reason", lambda prefix: None),
     ("wire", connection, "MAX_PIPELINED", 1_000),
     ("wire", Connection, "check", lambda self, now_ms: None),
-    ("wire", Connection, "busy", property(lambda self: self.answering is not None and not self.answering.more_body)),
-    ("wire", GatewayApp, "_hold", leaking(GatewayApp._hold)),
+    (
+        "wire",
+        Connection,
+        "is_busy",
+        property(lambda self: self.active_exchange is not None and not self.active_exchange.more_body),
+    ),
+    ("wire", GatewayApp, "_reserve_bytes", leaking(GatewayApp._hold)),
     ("ops", Connection, "_check_host", lambda self, version: self.transport.write(b"\r\n")),
 ]
 
@@ -131,13 +140,13 @@ def test_the_same_seed_makes_the_same_inputs() -> None:
 
 def test_distilling_keeps_what_reaches_further(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "CORPUS", tmp_path)
-    monkeypatch.setattr(distil, "CORPUS", tmp_path)
+    monkeypatch.setattr(minimize, "CORPUS", tmp_path)
     target = replace(TARGETS["paths"], seeds=(b"a",))
-    found = tmp_path / "found"
+    found = tmp_path / "inputs"
     found.mkdir()
     for number, data in enumerate((b"%zz", b"%zy", b"a" * 400, b"b")):
         (found / str(number)).write_bytes(data)
-    assert distil.keep(target, found) == 1
+    assert minimize.keep(target, found) == 1
     assert target.corpus() == [b"a", b"%zy"]
 
 
@@ -160,4 +169,4 @@ def test_a_campaign_reports_what_it_tried() -> None:
     first, _, row, total = done.stdout.splitlines()
     assert first == "seed 1; seeded mutations, no coverage"
     assert re.fullmatch(r"paths +300 .* 0", row)
-    assert re.fullmatch(r"in all +300 +\d+", total)
+    assert re.fullmatch(r"total +300 +\d+", total)

@@ -1,8 +1,8 @@
-"""Bytes from a socket: the server's connection, the whole gateway and a node behind it, on simulated time.
+"""Fuzz targets for raw socket input, which run the HTTP server, the application and a node in virtual time.
 
-An input is a byte of ways to behave (``Ways``), a byte that seeds where the rest is cut into reads, and what a client
-sends. After the last byte the client sends no more and waits. Whatever it sent, the connection answers or refuses, and
-closes in bounded time; nothing is left behind.
+An input consists of one byte of ``Ways`` flags, one byte that seeds how the rest is split into reads, and the bytes
+that the client sends. The client then waits. For any input, the server must respond or reject the request, close the
+connection in bounded time, and leak nothing.
 """
 
 import asyncio
@@ -25,39 +25,40 @@ from durable_streams_cluster.http_server.connection import (
 from durable_streams_cluster.telemetry.health import HealthApp
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.fuzz import responses
+from tests.fuzz.harness import LIMITS, Asked, Wire, copied, server, settle
 from tests.fuzz.responses import Response
-from tests.fuzz.simulated import LIMITS, Asked, Wire, copied, server, settle
 from tests.support.virtual_time_node import World, started
 
 STEP_S = 2.0
+"""The virtual time between two timeout sweeps."""
 STEPS = 120
-"""Simulated seconds between two sweeps, and sweeps until the connection must be closed: 32 live reads in a row."""
+"""The number of sweeps within which the connection must close. It allows for 32 consecutive live reads."""
 OTHERS: frozenset[Any] = frozenset(range(LIMITS.max_connections))
-"""Stand for as many open connections as there may be."""
+"""Placeholders that fill all of the server's connection slots."""
 MAX_STATE = LIMITS.max_header_bytes + 64 * 1024
 
 
 class Ways(IntFlag):
-    """How client and node behave."""
+    """The behaviour of the client and the node."""
 
     STALLS = 1
-    """The client reads nothing."""
+    """The client does not read."""
     DRAINS = 2
-    """The server begins to drain in the middle."""
+    """The server starts draining halfway through the input."""
     LEAVES = 4
-    """The client is gone after the last byte."""
+    """The client disconnects after the last byte."""
     RESETS = 8
-    """It leaves with an error."""
+    """The disconnect is a connection reset."""
     READS_LATE = 16
-    """A client that stalls reads what is there every other second."""
+    """A stalled client reads the buffered data every two seconds."""
     FULL = 32
-    """The server takes no more connections."""
+    """The server is at its connection limit."""
     BUSY = 64
-    """The store refuses the first writes."""
+    """The store rejects the first three writes."""
 
 
 class Play:
-    """One input, from the connection's opening to its end."""
+    """The execution of one input, from opening the connection to closing it."""
 
     def __init__(self, data: bytes, app: Any, clock: Any) -> None:
         ways, seed = [*data[:2], 0, 0][:2]
@@ -83,7 +84,7 @@ class Play:
         self.connection.connection_made(wire)
         state.connections.intersection_update({self.connection})
         if Ways.DRAINS in self.ways:
-            self.pieces[len(self.pieces) // 2 : len(self.pieces) // 2] = [b""]  # where the server begins to drain
+            self.pieces[len(self.pieces) // 2 : len(self.pieces) // 2] = [b""]  # An empty chunk starts the drain.
         await self.send()
         if Ways.LEAVES in self.ways and not wire.lost:
             wire.lose(ConnectionResetError() if Ways.RESETS in self.ways else None)
@@ -95,15 +96,15 @@ class Play:
             self.sweep()
             if Ways.READS_LATE in self.ways:
                 wire.take()
-        assert wire.lost, "the connection is open for ever"
+        assert wire.lost, "the connection never closed"
         await settle()
-        assert not state.tasks, "a request runs for ever"
+        assert not state.tasks, "a request never finished"
         assert not state.connections
         assert not state.lingering
         return self.answers()
 
     async def send(self) -> None:
-        """Hand over what is not sent yet, as long as the server reads; others run in between."""
+        """Deliver the remaining chunks until the server stops reading, and let other tasks run between them."""
         while self.pieces and not self.wire.paused and not self.wire.closing:
             piece = self.pieces.pop(0)
             if piece:
@@ -117,14 +118,14 @@ class Play:
         await settle()
 
     def drain(self) -> None:
-        """As a node does that was told to end."""
+        """Start draining, as a node does on shutdown."""
         self.state.draining = True
         self.connection.shutdown()
         if isinstance(self.asked.app, GatewayApp):
             self.asked.app.drain()
 
     def bounded(self) -> None:
-        """What one connection holds."""
+        """Assert that the connection's memory use is bounded."""
         connection = self.connection
         assert len(connection.pipeline) <= MAX_PIPELINED
         assert connection.unparsed <= max(LINGER_BYTES, 2 * LIMITS.max_append_bytes) + MAX_STATE
@@ -141,11 +142,11 @@ class Play:
             connection.check(state.now_ms)  # type: ignore[union-attr]
 
     def answers(self) -> list[Response]:
-        """The responses, each well-formed and of a kind that may be given."""
+        """Return the responses, after checking that each is well-formed and has an allowed status."""
         methods = [request[0] for request in self.asked.requests]
         found = responses.read(bytes(self.wire.sent), methods)
         for response in found:
-            assert response.complete or response is found[-1], "a response follows one that has no end"
+            assert response.complete or response is found[-1], "a response follows an incomplete one"
             if response.until_close:
                 assert response is found[-1]
             assert response.status < 500 or response.status in (501, 503), response
@@ -165,7 +166,7 @@ class Play:
 
 
 def played(data: bytes) -> tuple[Play, list[Response]]:
-    """A client of the gateway, from its first byte to the end of the connection; nothing of it is left in the node."""
+    """Run one input against the HTTP application, and check that the node leaks nothing."""
     one = server()
 
     async def main() -> tuple[Play, list[Response]]:
@@ -181,16 +182,16 @@ def played(data: bytes) -> tuple[Play, list[Response]]:
 
 
 def check_wire(data: bytes) -> None:
-    """The gateway."""
+    """Check the HTTP API, and compare the parsed requests with those of h11."""
     play, _ = played(data)
     check_other_parser(play, data[2:])
 
 
 def check_splits(data: bytes) -> None:
-    """Where the network cuts what a client sends makes no difference, as far as both ways are answered.
+    """Check that the responses do not depend on how the network splits the input.
 
-    A refusal ends that: in one piece, what is wrong is seen before what came first is answered, and is told in its
-    place or not at all.
+    The comparison stops at the first rejection. If the input arrives in one read, the server sees a malformed request
+    before it has answered the earlier ones. It then sends the rejection instead of their responses, or not at all.
     """
     sent = data[2 : 2 + LIMITS.max_header_bytes // 2]
     whole, cut = (played(bytes((0, seed)) + sent)[1] for seed in (0, data[1] | 1 if data[1:] else 1))
@@ -204,19 +205,19 @@ def check_splits(data: bytes) -> None:
 
 
 def is_refusal(response: Response) -> bool:
-    """Whether the connection gave it, and not the application."""
+    """Return whether the HTTP server generated this response itself, without the application."""
     if response.bodiless:
         return response.status in REFUSALS and b"connection" in response.headers
     return REFUSALS.get(response.status, b"").endswith(b"\r\n\r\n" + response.body)
 
 
 def check_ops(data: bytes) -> None:
-    """The listener of probes."""
+    """Check the operations listener, which serves health probes and metrics."""
     one = server()
 
     async def main() -> None:
         world = await started(limits=LIMITS)
-        checks = {"disk": lambda: (True, "fine"), "leader": lambda: (not data[:1] > b"\x7f", "said \u00fc\nso")}
+        checks = {"disk": lambda: (True, "fine"), "leader": lambda: (not data[:1] > b"\x7f", "text \u00fc\nok")}
         play = Play(data, HealthApp(checks, Metrics()), world.clock)
         await play.play()
 
@@ -224,7 +225,7 @@ def check_ops(data: bytes) -> None:
 
 
 def check_world(world: World) -> None:
-    """Nothing of the connection is left in the node, and the node is well."""
+    """Assert that the node is healthy and holds no resources for the closed connection."""
     assert not world.fatal
     assert world.app._buffered == 0
     assert not world.app.live._open
@@ -235,7 +236,7 @@ def check_world(world: World) -> None:
 
 
 def check_other_parser(play: Play, data: bytes) -> None:
-    """As far as another strict parser follows, it finds the same requests: nobody can hide one in another."""
+    """Check for request smuggling: h11 must find the same requests, up to the first one that it rejects."""
     theirs = requests_of(data)
     for place, (method, path, query, body, whole) in enumerate(play.asked.requests):
         if place >= len(theirs):
@@ -249,7 +250,7 @@ def check_other_parser(play: Play, data: bytes) -> None:
 
 
 def requests_of(data: bytes) -> list[tuple[str, bytes, bytes, bool]]:
-    """Method, target, body, and whether it ended, of each request that h11 finds; up to what it does not accept."""
+    """Return (method, target, body, is complete) for each request that h11 parses before its first error."""
     parser = h11.Connection(h11.SERVER)
     parser.receive_data(data)
     found: list[tuple[str, bytes, bytes, bool]] = []

@@ -1,4 +1,4 @@
-"""A node on RocksDB in this process, with the real disk thread: what is written here is there after a restart."""
+"""An in-process node with RocksDB and the real disk thread, whose data survives a restart."""
 
 import asyncio
 import contextlib
@@ -19,7 +19,7 @@ from tests.support.virtual_time_node import new_driver
 
 
 class DiskNode:
-    """Of ``tests.support.virtual_time_node.World``, what requests need; on a directory."""
+    """A disk-backed replacement for ``tests.support.virtual_time_node.World``, sufficient for the request helpers."""
 
     def __init__(self, path: Path) -> None:
         self.kv = reopen(path)
@@ -33,7 +33,7 @@ class DiskNode:
 
 @contextlib.asynccontextmanager
 async def serving_from(path: Path) -> AsyncIterator[Any]:
-    """A node on ``path``, drained and closed at the end."""
+    """Run a node on ``path``, and drain and close it on exit."""
     node = DiskNode(path)
     try:
         await node.driver.start(node.streams.lifetimes)

@@ -1,4 +1,4 @@
-"""The end of a stream: state like any other, stored with the bytes it follows, told to everybody who asks."""
+"""Stream closure is durable state: it is stored atomically with the final append and reported to every reader."""
 
 import asyncio
 
@@ -6,21 +6,21 @@ import pytest
 
 from durable_streams_cluster.streams.commands import Append, Producer
 from tests.cluster.replica.harness import Node, append, create
-from tests.regression.asking import close, control, data, get, head, long_poll, offset, post, put, said, sse
+from tests.regression.http_helpers import close, control, data, get, head, long_poll, offset, post, put, said, sse
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import settle, simulate, started
 
 CLOSED = "stream-closed: true"
 
 
-@pytest.mark.parametrize("at", ["now", "-1", "tail"])
-def test_an_append_that_closes_reaches_a_waiting_long_poll(at: str) -> None:
-    """A server with one file per stream woke readers with "closed" at the old offset: the last message was lost."""
+@pytest.mark.parametrize("start", ["now", "-1", "tail"])
+def test_an_append_that_closes_reaches_a_waiting_long_poll(start: str) -> None:
+    """The reference server woke readers with "closed" at the old offset, so they missed the last message."""
 
     async def main() -> None:
         world = await started()
-        created = await put(world, "s", "" if at == "-1" else "one")
-        poll = await long_poll(world, "s", offset(created) if at == "tail" else at)
+        created = await put(world, "s", "" if start == "-1" else "one")
+        poll = await long_poll(world, "s", offset(created) if start == "tail" else start)
         end = offset(await post(world, "s", "last", CLOSED))
         await settle()
         assert said(poll) == (200, b"last", True)
@@ -30,7 +30,7 @@ def test_an_append_that_closes_reaches_a_waiting_long_poll(at: str) -> None:
 
 
 def test_an_append_that_closes_reaches_an_open_sse_read() -> None:
-    """The same, live: data and closure come in one event, and the connection ends."""
+    """The final data and the closure arrive together, and then the connection ends."""
 
     async def main() -> None:
         world = await started()
@@ -40,14 +40,14 @@ def test_an_append_that_closes_reaches_an_open_sse_read() -> None:
         await settle()
         assert (stream.ended, data(stream)) == (True, "one last")
         assert control(stream) == {"streamNextOffset": end, "streamClosed": True, "upToDate": True}
-        assert stream.pieces[-1].startswith(b"event: data\n"), "in one piece"
+        assert stream.pieces[-1].startswith(b"event: data\n"), "the data and the closure must be in one chunk"
 
     simulate(main)
 
 
 @pytest.mark.parametrize("first", ["append", "close"])
 def test_an_acked_close_stays_when_it_races_an_append(first: str) -> None:
-    """A server with one file per stream wrote back what it had read before: one close in ten was forgotten."""
+    """The reference server wrote back stale metadata, which lost one close in ten."""
 
     async def main() -> None:
         world = await started()
@@ -69,7 +69,7 @@ def test_an_acked_close_stays_when_it_races_an_append(first: str) -> None:
 
 @pytest.mark.parametrize("value", ["true", "True", "TRUE", "tRuE"])
 def test_a_close_is_asked_for_in_any_case(value: str) -> None:
-    """A server with one file per stream took only lower case, and went on as if nothing had been asked."""
+    """The reference server accepted only lower case, and silently ignored other spellings."""
 
     async def main() -> None:
         world = await started()
@@ -82,14 +82,14 @@ def test_a_close_is_asked_for_in_any_case(value: str) -> None:
     simulate(main)
 
 
-@pytest.mark.parametrize("at", ["-1", "tail"])
-def test_an_etag_does_not_hide_the_closure(at: str) -> None:
-    """A plugin's tag was the next offset alone: after the close a reader was told "not modified", for ever."""
+@pytest.mark.parametrize("start", ["-1", "tail"])
+def test_an_etag_does_not_hide_the_closure(start: str) -> None:
+    """A plugin's ETag was only the next offset, so readers kept receiving 304 after the stream was closed."""
 
     async def main() -> None:
         world = await started()
         tail = offset(await put(world, "s", "one"))
-        query = f"offset={tail if at == 'tail' else at}"
+        query = f"offset={tail if start == 'tail' else start}"
         before = await get(world, "s", query)
         assert (await get(world, "s", query, f"if-none-match: {tag(before)}")).status == 304
         await close(world, "s")
@@ -101,7 +101,7 @@ def test_an_etag_does_not_hide_the_closure(at: str) -> None:
 
 
 def test_two_ranges_never_share_an_etag() -> None:
-    """A plugin's tag had no start: what one range was cached as answered for another that ends at the same place."""
+    """A plugin's ETag omitted the start offset, so a cached range was served for another range with the same end."""
 
     async def main() -> None:
         world = await started()
@@ -116,7 +116,7 @@ def test_two_ranges_never_share_an_etag() -> None:
 
 
 def test_the_end_is_told_to_who_comes_late_and_after_a_restart() -> None:
-    """Where "done" is only a message on a channel, who was not listening waits for ever."""
+    """If the closure is only a pub/sub message, a reader that connects later waits forever."""
 
     async def main() -> None:
         world = await started()
@@ -136,7 +136,7 @@ def test_the_end_is_told_to_who_comes_late_and_after_a_restart() -> None:
 
 
 def test_a_crash_leaves_the_last_append_and_the_closure_or_neither() -> None:
-    """A server with a journal wrote the append, then the closure: a crash between left the stream open."""
+    """A journaling server wrote the append and the closure separately, so a crash could leave the stream open."""
     node = Node().boot()
     node.done(create("s"))
     node.done(append("s", b"one"))

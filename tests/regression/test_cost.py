@@ -1,4 +1,4 @@
-"""What an operation costs must not grow with what is stored, and what one waits for must not stop the others."""
+"""The cost of an operation must not grow with the stored data, and a slow operation must not block others."""
 
 import asyncio
 from collections.abc import Callable
@@ -7,13 +7,13 @@ import pytest
 
 from durable_streams_cluster.streams.commands import Append, Command, Create, Fork, Producer
 from tests.cluster.replica.harness import Node, append, create
-from tests.regression.asking import get, head, long_poll, offset, post, put, said, target
+from tests.regression.http_helpers import get, head, long_poll, offset, post, put, said, target
 from tests.support import asgi
 from tests.support.virtual_time_node import settle, simulate, started
 
 
 def written(node: Node, command: Command) -> int:
-    """Bytes that one command writes to the store, in all its batches."""
+    """Commit a command and return the total number of bytes that it writes to the store."""
     before = len(node.batches)
     node.done(command)
     return sum(batch.size for batch in node.batches[before:])
@@ -31,22 +31,22 @@ GROWING: dict[str, Callable[[int], Command]] = {
 }
 
 
-@pytest.mark.parametrize("of", GROWING)
-def test_an_operation_writes_no_more_when_a_thousand_came_before_it(of: str) -> None:
-    """Elsewhere the whole producer map, a whole snapshot or a renamed file was written again for every append."""
+@pytest.mark.parametrize("workload", GROWING)
+def test_an_operation_writes_no_more_when_a_thousand_came_before_it(workload: str) -> None:
+    """Other servers rewrote the whole producer map or a snapshot, or renamed a file, on every append."""
     node = Node().boot()
     node.done(create("s"))
     node.done(append("s", b"first"))
-    node.done(GROWING[of](0))
-    early = written(node, GROWING[of](1))
+    node.done(GROWING[workload](0))
+    early = written(node, GROWING[workload](1))
     for number in range(2, 1000):
-        node.propose(GROWING[of](number), number)
+        node.propose(GROWING[workload](number), number)
     node.settle()
-    assert written(node, GROWING[of](1000)) <= early + 16, "numbers become a few bytes longer"
+    assert written(node, GROWING[workload](1000)) <= early + 16, "only the encoded integers may grow"
 
 
 def test_a_thousand_streams_are_created_and_appended_to_with_a_few_syncs() -> None:
-    """Servers with a file or a sync for each stream creep once there are thousands of them."""
+    """Servers that need a file or an fsync per stream become slow with thousands of streams."""
 
     async def main() -> None:
         world = await started()
@@ -60,7 +60,7 @@ def test_a_thousand_streams_are_created_and_appended_to_with_a_few_syncs() -> No
 
 
 def test_a_read_writes_nothing() -> None:
-    """A server with one file per stream wrote its metadata at every read."""
+    """The reference server wrote its metadata on every read."""
 
     async def main() -> None:
         world = await started()
@@ -76,7 +76,7 @@ def test_a_read_writes_nothing() -> None:
 
 
 def test_a_disk_that_hangs_stops_no_reader() -> None:
-    """A plugin held one lock through every sync: a slow one stopped all streams, and those who only read as well."""
+    """A plugin held a global lock during each fsync, so a slow disk blocked all streams, including readers."""
 
     async def main() -> None:
         world = await started()
@@ -93,7 +93,7 @@ def test_a_disk_that_hangs_stops_no_reader() -> None:
             assert (await head(world, path)).status == 200
         assert world.clock.steady_ms() == now
         await poll.finish()
-        assert poll.status == 204, "its time-out comes as ever"
+        assert poll.status == 204, "the long-poll must time out normally"
         assert not exchange.done
         world.disk.release()
         await exchange.finish()
@@ -102,7 +102,7 @@ def test_a_disk_that_hangs_stops_no_reader() -> None:
 
 
 def test_an_idle_node_answers_after_one_sync_and_no_wait() -> None:
-    """A server that writes to a bucket every 50 ms makes a single writer wait for that, token by token."""
+    """A server that flushes to object storage every 50 ms adds that delay to each append of a single writer."""
 
     async def main() -> None:
         world = await started()

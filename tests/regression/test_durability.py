@@ -1,4 +1,4 @@
-"""What is acknowledged, what is visible, and what a crash leaves of both."""
+"""Writes are acknowledged and visible only once they are durable, and they survive crashes."""
 
 import asyncio
 import os
@@ -12,7 +12,8 @@ from durable_streams_cluster.streams.commands import Append, Command, Create, De
 from durable_streams_cluster.streams.outcomes import Appended
 from tests.cluster.replica.harness import Node, create
 from tests.cluster.storage.crashes import crash, headers, wals
-from tests.regression.asking import (
+from tests.regression.disk_node import serving_from
+from tests.regression.http_helpers import (
     begin,
     close,
     data,
@@ -27,12 +28,11 @@ from tests.regression.asking import (
     sse,
     target,
 )
-from tests.regression.disk_node import serving_from
 from tests.support.virtual_time_node import background_tasks, settle, simulate, started
 
 PRODUCER = ("producer-id: p", "producer-epoch: 0")
 
-# ------------------------------------------------------------------------------------------------ a crash at each write
+# --- A crash after each write
 
 
 def batch(seq: int, *, close: bool = False) -> Append:
@@ -40,7 +40,7 @@ def batch(seq: int, *, close: bool = False) -> Append:
 
 
 def test_the_retry_of_a_producers_batch_is_stored_once_whenever_the_crash_came() -> None:
-    """A plugin wrote the producer's state after the data: after a crash between, a retry was stored a second time."""
+    """A plugin wrote the producer state after the data, so a crash between the two let a retry be stored twice."""
     node = Node().boot()
     node.done(create("s"))
     batches = [batch(0), batch(1), batch(2, close=True)]
@@ -51,10 +51,11 @@ def test_the_retry_of_a_producers_batch_is_stored_once_whenever_the_crash_came()
             again = Node(node.batches[:survived]).boot()
             for retried, answer in zip(batches, answers, strict=False):
                 found = again.done(retried)
-                if answer is answers[-1] or not answers[-1].closed:  # an earlier batch meets a closed stream
+                # Once the stream is closed, retries of earlier batches are rejected.
+                if answer is answers[-1] or not answers[-1].closed:
                     assert isinstance(found, Appended)
-                    assert found.next_offset == answer.next_offset, "at the same place"
-            assert again.content("s") == b"012"[: len(answers)], "each once, and in order"
+                    assert found.next_offset == answer.next_offset, "the retry must return the original offset"
+            assert again.content("s") == b"012"[: len(answers)], "each batch must be stored once, in order"
 
 
 HISTORY: list[tuple[str, Command]] = [
@@ -70,7 +71,7 @@ HISTORY: list[tuple[str, Command]] = [
 
 
 def state(node: Node) -> list[object]:
-    """All that can be asked about both paths."""
+    """Return the metadata and the content of streams ``s`` and ``f``."""
     view = node.replica.store.committed
     found: list[object] = []
     for path in ("s", "f"):
@@ -80,7 +81,7 @@ def state(node: Node) -> list[object]:
 
 
 def test_a_crash_takes_back_nothing_that_was_acknowledged_whatever_it_was() -> None:
-    """Elsewhere only bytes were logged: acked deletes came back, and creates, closes and forks were forgotten."""
+    """Other servers logged only data, so a crash undid acknowledged deletes, creates, closes and forks."""
     node = Node().boot()
     for name, command in HISTORY:
         before, begun = state(node), len(node.batches)
@@ -91,15 +92,16 @@ def test_a_crash_takes_back_nothing_that_was_acknowledged_whatever_it_was() -> N
         assert name in node.answers
         for survived in range(begun, len(node.batches) + 1):
             found = state(Node(node.batches[:survived]).boot())
-            # One sync, of the first write, is behind the answer; what the second one holds is made again from it.
+            # The acknowledgement waits only for the fsync of the first write. Recovery rebuilds the second write from
+            # the first.
             assert found == (after if survived > begun else before), f"{name}, after {survived - begun} writes"
 
 
-# ------------------------------------------------------------------------------------------- acknowledged, and visible
+# --- Acknowledgement and visibility
 
 
 def test_nobody_sees_what_is_not_durable() -> None:
-    """Readers elsewhere read to the end of the file: they held bytes that a power cut then took back."""
+    """Other servers read to the end of the file, so readers received bytes that a power loss then discarded."""
 
     async def main() -> None:
         world = await started()
@@ -124,7 +126,7 @@ def test_nobody_sees_what_is_not_durable() -> None:
 
 
 def test_a_stream_that_is_created_or_deleted_is_so_only_once_that_is_durable() -> None:
-    """The same for what is no append: existence is acknowledged as bytes are."""
+    """Creation and deletion follow the same durability rule as appends."""
 
     async def main() -> None:
         world = await started()
@@ -140,9 +142,9 @@ def test_a_stream_that_is_created_or_deleted_is_so_only_once_that_is_durable() -
     simulate(main)
 
 
-@pytest.mark.parametrize("reaches", ["log", "queue"])
+@pytest.mark.parametrize("stuck_in", ["log", "queue"])
 @pytest.mark.parametrize(
-    ("kind", "headers", "unknown"),
+    ("kind", "headers", "unknown_outcome_status"),
     [
         ("plain", (), 409),
         ("producer", (*PRODUCER, "producer-seq: 0"), 504),
@@ -150,9 +152,9 @@ def test_a_stream_that_is_created_or_deleted_is_so_only_once_that_is_durable() -
     ],
 )
 def test_an_append_without_an_answer_is_not_called_refused_and_its_retry_is_no_second_one(
-    kind: str, headers: tuple[str, ...], unknown: int, reaches: str
+    kind: str, headers: tuple[str, ...], unknown_outcome_status: int, stuck_in: str
 ) -> None:
-    """A server with a sharded log answered 500, stored it later, and took the retry for a duplicate or stored both."""
+    """A server with a sharded log returned 500 but stored the append later, then dropped or duplicated the retry."""
 
     async def main() -> None:
         world = await started()
@@ -160,7 +162,7 @@ def test_an_append_without_an_answer_is_not_called_refused_and_its_retry_is_no_s
         await put(world, "other", "")
         world.disk.hold = True
         ahead = [await begin(world, f"POST {target('other')}\ncontent-type: text/plain\n\nx")]
-        if reaches == "log":
+        if stuck_in == "log":
             world.disk.release()
             await settle()
             world.disk.hold = True
@@ -169,14 +171,14 @@ def test_an_append_without_an_answer_is_not_called_refused_and_its_retry_is_no_s
         await asyncio.sleep(world.limits.proposal_timeout_s + 1)
         world.driver.give_up_overdue()
         await settle()
-        assert first.status == (unknown if reaches == "log" else 503)
+        assert first.status == (unknown_outcome_status if stuck_in == "log" else 503)
         world.disk.release()
         await settle()
         stored = said(await get(world, "s"))
-        assert stored == (200, b"body" if reaches == "log" else b"", kind == "closing" and reaches == "log")
+        assert stored == (200, b"body" if stuck_in == "log" else b"", kind == "closing" and stuck_in == "log")
         if kind == "producer":
             again = await post(world, "s", "body", *headers)
-            assert again.status == (204 if reaches == "log" else 200)
+            assert again.status == (204 if stuck_in == "log" else 200)
             assert (await get(world, "s")).body == b"body"
         assert [exchange.done for exchange in ahead] == [True]
 
@@ -184,7 +186,7 @@ def test_an_append_without_an_answer_is_not_called_refused_and_its_retry_is_no_s
 
 
 def test_a_close_without_an_answer_may_be_asked_again() -> None:
-    """A close stores no bytes: told 504, clients ask again by themselves; a 409 would stop them."""
+    """A close stores no data, so it is safe to retry. Clients retry a 504 automatically, but not a 409."""
 
     async def main() -> None:
         world = await started()
@@ -202,11 +204,11 @@ def test_a_close_without_an_answer_may_be_asked_again() -> None:
     simulate(main)
 
 
-# ------------------------------------------------------------------------------------------------------------- restarts
+# --- Restarts
 
 
 def test_a_sliding_window_outlives_a_restart() -> None:
-    """A plugin did not store when a stream was used last: after a restart every one with a TTL was gone."""
+    """A plugin did not persist the last access time, so every stream with a TTL was gone after a restart."""
 
     async def main() -> None:
         world = await started()
@@ -215,17 +217,17 @@ def test_a_sliding_window_outlives_a_restart() -> None:
         assert (await get(world, "s")).status == 200
         again = await started(world.kv)
         await asyncio.sleep(95)
-        assert (await head(again, "s")).status == 200, "the read counts, though it wrote no bytes"
+        assert (await head(again, "s")).status == 200, "the read must renew the TTL although it appends nothing"
         assert (await head(again, "s")).header(b"stream-ttl") == b"100"
         await asyncio.sleep(20)
-        assert (await head(again, "s")).status == 404, "and its end still comes"
+        assert (await head(again, "s")).status == 404, "the stream must still expire"
 
     simulate(main)
 
 
 @pytest.mark.parametrize("seconds", [0, 1, MAX_TTL_S, MAX_TTL_S + 1, 2**53, 2**63, 2**64 - 1, 2**64, 10**40])
 def test_a_ttl_of_any_size_is_kept_or_refused(seconds: int) -> None:
-    """A server added the largest TTL to the time of day, which wrapped around: it panicked."""
+    """Another server panicked on integer overflow when it added the largest TTL to the current time."""
 
     async def main() -> None:
         world = await started()
@@ -240,7 +242,7 @@ def test_a_ttl_of_any_size_is_kept_or_refused(seconds: int) -> None:
 
 
 def test_appends_behind_a_torn_tail_are_read(tmp_path: Path) -> None:
-    """A server with one file per stream kept the torn frame: what was acked behind it could not be read any more."""
+    """The reference server kept the torn frame, so appends acknowledged after it could not be read."""
 
     async def main() -> None:
         async with serving_from(tmp_path / "node") as node:
@@ -265,7 +267,7 @@ def test_appends_behind_a_torn_tail_are_read(tmp_path: Path) -> None:
 def test_the_database_has_its_name_before_anything_is_acknowledged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Files were synced elsewhere, and not the directory they are in: a power cut took a new stream, name and all."""
+    """Other servers fsynced files but not their directory, so a power loss could remove a new stream entirely."""
     named: list[bool] = []
     fsync = os.fsync
 
@@ -276,4 +278,4 @@ def test_the_database_has_its_name_before_anything_is_acknowledged(
 
     monkeypatch.setattr(os, "fsync", note)
     RocksKv.open(tmp_path / "node", memory_budget=2**24).close()
-    assert any(named), "RocksDB syncs what is in db/; the entry db/ itself is ours to sync"
+    assert any(named), "the parent of db/ must be fsynced; RocksDB fsyncs only the contents of db/"

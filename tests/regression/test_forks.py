@@ -1,4 +1,4 @@
-"""Forks: reference counts, what a restart makes of them, and who is woken when a source goes."""
+"""Forks: reference counting, restarts, and which readers wake when a source stream is deleted."""
 
 import asyncio
 from itertools import permutations
@@ -6,7 +6,21 @@ from itertools import permutations
 import pytest
 
 from durable_streams_cluster.storage.kv import Family
-from tests.regression.asking import TEXT, ask, data, delete, get, head, long_poll, offset, post, put, said, sse, target
+from tests.regression.http_helpers import (
+    TEXT,
+    ask,
+    data,
+    delete,
+    get,
+    head,
+    long_poll,
+    offset,
+    post,
+    put,
+    said,
+    sse,
+    target,
+)
 from tests.regression.test_races import divisions
 from tests.support import asgi
 from tests.support.asgi import Exchange
@@ -35,7 +49,7 @@ RACES = [
 
 
 class Model:
-    """Streams that copy what they inherit, and count who needs them."""
+    """A reference model in which a fork copies its inherited data, and a deleted source remains while it has forks."""
 
     def __init__(self) -> None:
         self.content: dict[str, str] = {}
@@ -73,7 +87,7 @@ class Model:
 
 
 def kinds(world: World) -> list[bytes]:
-    """The kind of every key in the store but sessions; the group's own counters are ``G``."""
+    """Return the type prefix of every key in the store, except session keys. ``G`` holds the group's counters."""
     return [key[:1] for key, _ in world.kv.scan(Family.DATA, b"", b"\xff") if key[:1] != b"O"]
 
 
@@ -108,13 +122,13 @@ async def race(order: tuple[str, ...], sizes: tuple[int, ...], before: tuple[str
     await check(again, model)
     for path in "gfs":
         await delete(again, path)
-    assert kinds(again) == [b"G"], "nothing of what was deleted is kept"
+    assert kinds(again) == [b"G"], "deleted streams left keys in the store"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("operations", RACES, ids=", ".join)
 def test_forks_that_race_with_deletes_are_counted_right(operations: tuple[str, ...]) -> None:
-    """References counted apart from the streams, elsewhere: data was kept for ever, or taken from under a fork."""
+    """Other servers updated reference counts separately from streams, and leaked data or deleted it under a fork."""
 
     async def main() -> None:
         before = ("fork f",) if "fork g" in operations and "fork f" not in operations else ()
@@ -123,14 +137,14 @@ def test_forks_that_race_with_deletes_are_counted_right(operations: tuple[str, .
                 try:
                     await race(order, sizes, before)
                 except AssertionError as error:
-                    error.add_note(f"{order} in turns of {sizes}")
+                    error.add_note(f"order {order}, batch sizes {sizes}")
                     raise
 
     simulate(main)
 
 
 def test_a_fork_asked_for_twice_is_one_reference() -> None:
-    """A server on a platform's key-value store counted each retry of the PUT: its source was never freed."""
+    """A server on a hosted key-value store counted each retry of the PUT, so the source was never freed."""
 
     async def main() -> None:
         world = await started()
@@ -139,13 +153,13 @@ def test_a_fork_asked_for_twice_is_one_reference() -> None:
             assert (await put(world, "f", "", fork_of("s"))).status == status
         for path in ("s", "f"):
             assert (await delete(world, path)).status == 204
-        assert (await head(world, "s")).status == 404, "no reference is left over"
+        assert (await head(world, "s")).status == 404, "a reference to the source was leaked"
 
     simulate(main)
 
 
 def test_a_fork_keeps_what_it_inherits_over_a_restart() -> None:
-    """A plugin took a fork's tail after a restart from its own file: the inherited part was gone."""
+    """After a restart, a plugin derived a fork's tail from the fork's own file, which lost the inherited data."""
 
     async def main() -> None:
         world = await started()
@@ -164,7 +178,7 @@ def test_a_fork_keeps_what_it_inherits_over_a_restart() -> None:
 
 
 def test_the_end_of_a_source_keeps_the_data_of_its_forks() -> None:
-    """A plugin's clean-up of expired streams did not look whether a fork still read them."""
+    """A plugin removed expired streams without checking whether a fork still used their data."""
 
     async def main() -> None:
         world = await started()
@@ -172,7 +186,7 @@ def test_the_end_of_a_source_keeps_the_data_of_its_forks() -> None:
         await put(world, "f", " own", fork_of("s"), "stream-ttl: 1000")
         await put(world, "short", "", fork_of("s"))
         await asyncio.sleep(30)
-        assert [(await head(world, path)).status for path in ("s", "short")] == [410, 404], "both had the same window"
+        assert [(await head(world, path)).status for path in ("s", "short")] == [410, 404], "the fork inherits the TTL"
         assert (await get(world, "f")).body == b"inherited own"
         await asyncio.sleep(1001)
         assert [(await head(world, path)).status for path in ("f", "s")] == [404, 404]
@@ -182,7 +196,7 @@ def test_the_end_of_a_source_keeps_the_data_of_its_forks() -> None:
 
 
 def test_the_deletion_of_a_source_wakes_its_readers_and_leaves_those_of_its_forks() -> None:
-    """A plugin woke nobody when a stream with forks was deleted: its readers waited for their time-out."""
+    """A plugin did not wake readers when a stream with forks was deleted, so they waited until their timeout."""
 
     async def main() -> None:
         world = await started()
@@ -214,7 +228,7 @@ def test_the_deletion_of_a_source_wakes_its_readers_and_leaves_those_of_its_fork
     ],
 )
 def test_a_sub_offset_counts_messages_and_not_commas(messages: str, count: int, inherited: bytes) -> None:
-    """A server with a sharded log counted the commas in the bytes, and cut messages in two."""
+    """A server with a sharded log counted the commas in the raw bytes, which split messages."""
 
     async def main() -> None:
         world = await started()

@@ -1,4 +1,4 @@
-"""Readers that wait: nothing falls between their read and their wait, and what ends a stream ends them."""
+"""Live reads: no wakeup is lost between reading and waiting, and the end of a stream ends its readers."""
 
 import asyncio
 import logging
@@ -10,7 +10,7 @@ import pytest
 
 from durable_streams_cluster.common.limits import Limits
 from tests.cluster.http_server.harness import run, serving, until
-from tests.regression.asking import (
+from tests.regression.http_helpers import (
     ask,
     begin,
     close,
@@ -35,7 +35,7 @@ Act = Callable[[], Awaitable[Any]]
 
 
 class Between:
-    """The node's streams, with something that happens once, just before or just after a read of them."""
+    """A proxy for the stream service that counts reads, and runs an action just before or after the first one."""
 
     def __init__(self, world: World, act: Act | None = None, *, before: bool = False) -> None:
         self._streams: Any = world.streams
@@ -46,12 +46,12 @@ class Between:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._streams, name)
 
-    async def read(self, path: str, at: Any, max_bytes: int | None = None, *, fresh: bool = True) -> Any:
+    async def read(self, path: str, at: Any, max_bytes: int | None = None, *, linearizable: bool = True) -> Any:
         self.reads += 1
         act, self._act = self._act, None
         if act is not None and self._before:
             await act()
-        found = await self._streams.read(path, at, max_bytes, fresh=fresh)
+        found = await self._streams.read(path, at, max_bytes, linearizable=linearizable)
         if act is not None and not self._before:
             await act()
         return found
@@ -64,9 +64,9 @@ async def recreated(world: World) -> None:
 
 @pytest.mark.parametrize("live", ["long-poll", "sse"])
 @pytest.mark.parametrize("before", [False, True], ids=["after the read", "before the read"])
-@pytest.mark.parametrize("what", ["append", "append and close", "close", "delete", "recreate"])
-def test_no_wake_is_lost_between_read_and_wait(what: str, before: bool, live: str) -> None:
-    """A plugin registered the waiter after it had read: an append between the two was found 30 s later."""
+@pytest.mark.parametrize("event", ["append", "append and close", "close", "delete", "recreate"])
+def test_no_wake_is_lost_between_read_and_wait(event: str, before: bool, live: str) -> None:
+    """A plugin registered the waiter after reading, so an append between the two was delivered 30 s late."""
 
     async def main() -> None:
         world = await started()
@@ -78,10 +78,10 @@ def test_no_wake_is_lost_between_read_and_wait(what: str, before: bool, live: st
             "delete": lambda: delete(world, "s"),
             "recreate": lambda: recreated(world),
         }
-        Between(world, acts[what], before=before)
+        Between(world, acts[event], before=before)
         now = world.clock.steady_ms()
         exchange = await begin(world, f"GET {target('s')}?offset={tail}&live={live}")
-        assert world.clock.steady_ms() == now, "no time passed"
+        assert world.clock.steady_ms() == now, "the read must not wait"
         if live == "long-poll":
             assert (
                 said(exchange)
@@ -91,15 +91,15 @@ def test_no_wake_is_lost_between_read_and_wait(what: str, before: bool, live: st
                     "close": (204, b"", True),
                     "delete": (404, exchange.body, False),
                     "recreate": (410, exchange.body, False),
-                }[what]
+                }[event]
             )
             return
-        if before and what in ("delete", "recreate"):
-            assert exchange.status == (404 if what == "delete" else 410)
+        if before and event in ("delete", "recreate"):
+            assert exchange.status == (404 if event == "delete" else 410)
             return
-        assert data(exchange) == ("two" if "append" in what else "")
-        assert exchange.done is (what != "append")
-        assert control(exchange).get("streamClosed", False) is ("close" in what)
+        assert data(exchange) == ("two" if "append" in event else "")
+        assert exchange.done is (event != "append")
+        assert control(exchange).get("streamClosed", False) is ("close" in event)
         exchange.leave()
         await exchange.finish()
 
@@ -108,9 +108,9 @@ def test_no_wake_is_lost_between_read_and_wait(what: str, before: bool, live: st
 
 @pytest.mark.parametrize("live", ["long-poll", "sse"])
 @pytest.mark.parametrize("before", [False, True], ids=["after the read", "before the read"])
-@pytest.mark.parametrize("what", ["drain", "leave"])
-def test_no_end_is_lost_between_read_and_wait(what: str, before: bool, live: str) -> None:
-    """The same for what is no change of the stream: the node drains, or the client goes away."""
+@pytest.mark.parametrize("event", ["drain", "leave"])
+def test_no_end_is_lost_between_read_and_wait(event: str, before: bool, live: str) -> None:
+    """The same race exists for events that do not change the stream: a drain, or a client disconnect."""
 
     async def main() -> None:
         world = await started()
@@ -118,7 +118,7 @@ def test_no_end_is_lost_between_read_and_wait(what: str, before: bool, live: str
         exchange = asgi.parse(f"GET {target('s')}?offset={tail}&live={live}")
 
         async def act() -> None:
-            world.app.drain() if what == "drain" else exchange.leave()
+            world.app.drain() if event == "drain" else exchange.leave()
             await settle()
 
         Between(world, act, before=before)
@@ -128,7 +128,7 @@ def test_no_end_is_lost_between_read_and_wait(what: str, before: bool, live: str
         await settle()
         assert exchange.done
         assert world.clock.steady_ms() == now
-        if what == "drain":
+        if event == "drain":
             assert exchange.status == (204 if live == "long-poll" else 200)
             assert exchange.ended
         assert world.metrics.live_readers == {"long-poll": 0, "sse": 0}
@@ -139,7 +139,7 @@ def test_no_end_is_lost_between_read_and_wait(what: str, before: bool, live: str
 
 @pytest.mark.parametrize("path", ["s", "forked"], ids=["plain", "with forks"])
 def test_sse_on_a_deleted_stream_ends(path: str, caplog: pytest.LogCaptureFixture) -> None:
-    """A server with one file per stream kept it open for ever, and then sent a second head on it."""
+    """The reference server kept the response open forever, and then sent a second response head on it."""
 
     async def main() -> None:
         world = await started()
@@ -159,7 +159,7 @@ def test_sse_on_a_deleted_stream_ends(path: str, caplog: pytest.LogCaptureFixtur
 
 
 def test_a_long_poll_on_a_deleted_stream_is_answered() -> None:
-    """A plugin dereferenced nothing when the stream went away under a reader, and the request was lost."""
+    """A plugin dereferenced a null pointer when a stream was deleted during a read, and never responded."""
 
     async def main() -> None:
         world = await started()
@@ -172,13 +172,15 @@ def test_a_long_poll_on_a_deleted_stream_is_answered() -> None:
     simulate(main)
 
 
-@pytest.mark.parametrize("lifetime", ["stream-ttl: 10", "stream-expires-at: 2025-06-15T15:06:50Z"], ids=["ttl", "date"])
-def test_the_end_of_a_streams_time_reaches_who_waits(lifetime: str) -> None:
-    """Where expiry is only seen by the next request, whoever waits learns of it at the time-out."""
+@pytest.mark.parametrize(
+    "expiry_header", ["stream-ttl: 10", "stream-expires-at: 2025-06-15T15:06:50Z"], ids=["ttl", "date"]
+)
+def test_the_end_of_a_streams_time_reaches_who_waits(expiry_header: str) -> None:
+    """If expiry is checked only on the next request, waiting readers do not notice it until they time out."""
 
     async def main() -> None:
         world = await started(limits=replace(Limits(), long_poll_timeout_s=3000, sse_lifetime_s=3000))
-        await put(world, "s", "one", lifetime)
+        await put(world, "s", "one", expiry_header)
         poll, stream = await long_poll(world, "s"), await sse(world, "s")
         jobs = background_tasks(world)
         await asyncio.sleep(9.5)
@@ -187,8 +189,8 @@ def test_the_end_of_a_streams_time_reaches_who_waits(lifetime: str) -> None:
         await asyncio.sleep(20)
         await jobs.expire()
         await settle()
-        kept = "ttl" in lifetime
-        assert (poll.done, stream.done) == (not kept, not kept), "readers that are open renew a window, and no date"
+        kept = "ttl" in expiry_header
+        assert (poll.done, stream.done) == (not kept, not kept), "live readers renew a TTL, but not a fixed expiry time"
         for exchange in (poll, stream):
             exchange.leave()
             await exchange.finish()
@@ -200,7 +202,7 @@ def test_the_end_of_a_streams_time_reaches_who_waits(lifetime: str) -> None:
 
 
 def test_idle_readers_poll_nothing() -> None:
-    """A plugin looked ten times a second for every SSE connection; a thousand idle ones took a processor."""
+    """A plugin polled ten times per second for each SSE connection, so a thousand idle ones used a full CPU core."""
 
     async def main() -> None:
         world = await started()
@@ -219,7 +221,7 @@ def test_idle_readers_poll_nothing() -> None:
 
 @pytest.mark.parametrize("content_type", ["application/json", "text/plain"])
 def test_each_page_of_an_sse_catch_up_has_its_own_control_event(content_type: str) -> None:
-    """A server with one file per stream sent several arrays before one control event: joined, they are no JSON."""
+    """The reference server sent several arrays before one control event, and their concatenation is not valid JSON."""
 
     async def main() -> None:
         world = await started(limits=replace(Limits(), max_read_bytes=8))
@@ -245,7 +247,7 @@ def test_each_page_of_an_sse_catch_up_has_its_own_control_event(content_type: st
 
 
 def test_a_read_is_answered_with_the_offset_it_asked_for() -> None:
-    """A server with one file per stream answered an offset past the tail with the tail: the client went back."""
+    """The reference server responded to an offset past the tail with the tail, which moved the client backward."""
 
     async def main() -> None:
         world = await started()
@@ -264,7 +266,7 @@ def test_a_read_is_answered_with_the_offset_it_asked_for() -> None:
 
 @pytest.mark.parametrize("position", [1, 2, 4, 5])
 def test_an_offset_inside_an_append_is_no_place_to_read_from(position: int) -> None:
-    """A plugin took what stood at an invented offset for the length of a frame."""
+    """A plugin interpreted the bytes at a made-up offset as a frame length."""
 
     async def main() -> None:
         world = await started()
@@ -279,7 +281,7 @@ def test_an_offset_inside_an_append_is_no_place_to_read_from(position: int) -> N
 
 @run
 async def test_a_drain_ends_live_reads_with_their_offset() -> None:
-    """A server cut its readers off: three short SSE connections in a row, and clients never use SSE again."""
+    """Another server cut off its readers. After three short SSE connections in a row, clients stop using SSE."""
     world = await started()
     tail = offset(await put(world, "s", "one")).encode()
     async with serving(world.app, Limits()) as server:
@@ -288,8 +290,8 @@ async def test_a_drain_ends_live_reads_with_their_offset() -> None:
             client.send(b"GET /v1/stream/s?offset=%s&live=%s HTTP/1.1\r\nhost: h\r\n\r\n" % (tail, live))
         await until(lambda: sum(world.metrics.live_readers.values()) == 2)
         world.app.drain()
-        assert await server.server.drain(5), "nobody had to be cut off"
+        assert await server.server.drain(5), "the drain had to abort connections"
         status, headers, _ = await poll.response()
         assert (status, headers["stream-next-offset"], headers["connection"]) == (204, tail.decode(), "close")
         status, _, body = await stream.response()
-        assert (status, body.count(tail)) == (200, 2), "where it began, and where it ends"
+        assert (status, body.count(tail)) == (200, 2), "the first and last events must both carry the offset"

@@ -1,7 +1,8 @@
-"""Operations that race: every order of four, over every division into turns, against a model of one path.
+"""Races between four operations on one path, in every order and every batching, checked against a model.
 
-Other servers guarded appends, closes and deletes by different locks, or by none. Here the log is the only order:
-whatever arrives together answers as if it had come one after the other, and readers that wait see that, and end.
+Other servers protected appends, closes and deletes with different locks, or with none. Here the log defines the only
+order. Concurrent operations must behave as if they ran sequentially, and waiting readers must observe that order and
+terminate.
 """
 
 from collections.abc import Iterator
@@ -9,7 +10,7 @@ from itertools import permutations
 
 import pytest
 
-from tests.regression.asking import TEXT, control, data, get, head, long_poll, offset, put, said, sse, target
+from tests.regression.http_helpers import TEXT, control, data, get, head, long_poll, offset, put, said, sse, target
 from tests.support import asgi
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import World, settle, simulate, started
@@ -28,21 +29,24 @@ RACES = {
     ("append", "append and close", "delete", "create"): "0",
     ("append", "delete", "create", "close"): "",
 }
-"""What races, and what the stream holds before; readers of an empty one stand at the start, which every stream has."""
+"""The racing operations, mapped to the stream's initial content.
+
+Readers of an empty stream wait at the start offset, which is also valid in a recreated stream.
+"""
 
 
 class Model:
-    """One path, as the protocol describes it."""
+    """A reference model of one stream path, as the protocol specifies it."""
 
     def __init__(self, first: str) -> None:
         self.lives = [first]
-        """What each stream at this path held in the end, one after the other."""
+        """The content of each stream that has existed at this path, oldest first."""
         self.there, self.closed = True, False
         self.first_moved = self.first_ended = False
-        """Whether the first of them was appended to, closed or deleted; and whether one of the latter two."""
+        """Whether the original stream has changed in any way, and whether it has been closed or deleted."""
 
     def answer(self, name: str) -> int:
-        """Do one operation; its status."""
+        """Apply one operation and return its expected HTTP status."""
         if name == "create":
             if self.there:
                 return 409 if self.closed else 200
@@ -62,14 +66,14 @@ class Model:
 
 
 def divisions(count: int) -> Iterator[tuple[int, ...]]:
-    """Every way to divide ``count`` operations into turns, as the sizes of the turns."""
+    """Yield every way to split ``count`` operations into consecutive batches, as tuples of batch sizes."""
     yield (count,)
     for first in range(1, count):
         yield from ((first, *rest) for rest in divisions(count - first))
 
 
 async def carry_out(world: World, order: tuple[str, ...], sizes: tuple[int, ...], *, pipelined: bool) -> list[Exchange]:
-    """Each part in a turn of its own; pipelined, the next one arrives while the sync of the last is under way."""
+    """Run each batch in its own replica step. If ``pipelined``, a batch arrives during the previous one's fsync."""
     exchanges: list[Exchange] = []
     world.disk.hold = pipelined
     for size in sizes:
@@ -92,7 +96,7 @@ async def race(first: str, order: tuple[str, ...], sizes: tuple[int, ...], *, pi
     polls = [await long_poll(world, "s", "now"), await long_poll(world, "s", begin)]
     streams = [await sse(world, "s", "-1"), await sse(world, "s", "now")]
     exchanges = await carry_out(world, order, sizes, pipelined=pipelined)
-    assert all(exchange.done for exchange in exchanges), "nothing hangs"
+    assert all(exchange.done for exchange in exchanges), "a request hangs"
     assert [exchange.status for exchange in exchanges] == [model.answer(name) for name in order]
     for node in (world, await started(world.kv)):
         assert (await head(node, "s")).status == (200 if model.there else 404)
@@ -106,12 +110,12 @@ async def race(first: str, order: tuple[str, ...], sizes: tuple[int, ...], *, pi
     for exchange in (*polls, *streams):
         exchange.leave()
         await exchange.finish()
-    assert not world.driver.group.notifier._waiting, "nobody is left waiting"
+    assert not world.driver.group.notifier._waiting, "a waiter was leaked"
     assert (world.driver.admission.waiting, world.driver.admission.inflight_bytes) == (0, 0)
 
 
 def check_long_poll(poll: Exchange, model: Model, appended: bytes) -> None:
-    assert poll.done == model.first_moved, "whoever waits is answered when the stream moves, and not before"
+    assert poll.done == model.first_moved, "a long-poll must return if and only if the stream changed"
     match said(poll):
         case (200, body, closed):
             assert appended.startswith(body)
@@ -119,7 +123,7 @@ def check_long_poll(poll: Exchange, model: Model, appended: bytes) -> None:
             assert not closed or body == appended
         case (204, _, closed):
             assert closed
-            assert not appended, "the closure never comes without the data before it"
+            assert not appended, "the closure was reported without the preceding data"
         case (404 | 410, _, _):
             assert not model.there or len(model.lives) > 1
         case (status, _, _):
@@ -127,17 +131,17 @@ def check_long_poll(poll: Exchange, model: Model, appended: bytes) -> None:
 
 
 def check_sse(stream: Exchange, model: Model, whole: str) -> None:
-    assert stream.done == model.first_ended, "it ends with its stream"
+    assert stream.done == model.first_ended, "an SSE read must end if and only if its stream ended"
     text = data(stream)
-    assert whole.startswith(text), "never the bytes of another stream at the path"
+    assert whole.startswith(text), "received data from another stream at the same path"
     if not model.first_ended or control(stream).get("streamClosed"):
         assert text == whole
 
 
-@pytest.mark.parametrize("pipelined", [False, True], ids=["apart", "pipelined"])
+@pytest.mark.parametrize("pipelined", [False, True], ids=["sequential", "pipelined"])
 @pytest.mark.parametrize("operations", RACES, ids=", ".join)
 def test_racing_operations_answer_as_if_one_came_after_the_other(operations: tuple[str, ...], pipelined: bool) -> None:
-    """Separate locks, elsewhere: an acked close was lost, a deleted stream came back, appends hung, readers too."""
+    """With separate locks, other servers lost closes, resurrected deleted streams, and hung appends and readers."""
 
     async def main() -> None:
         for order in permutations(operations):
@@ -145,7 +149,7 @@ def test_racing_operations_answer_as_if_one_came_after_the_other(operations: tup
                 try:
                     await race(RACES[operations], order, sizes, pipelined=pipelined)
                 except AssertionError as error:
-                    error.add_note(f"{order} in turns of {sizes}")
+                    error.add_note(f"order {order}, batch sizes {sizes}")
                     raise
 
     simulate(main)

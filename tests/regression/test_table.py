@@ -1,4 +1,4 @@
-"""The table in ``tests/regression/__init__.py`` names what exists, and all of it."""
+"""The table in ``tests/regression/__init__.py`` lists only existing tests, and lists every test in this package."""
 
 import ast
 import re

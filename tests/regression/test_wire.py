@@ -1,4 +1,4 @@
-"""Bytes on the way in and out: bodies in chunks, lines cut in two, large responses, and what must not be said."""
+"""HTTP input and output: chunked bodies, split line endings, large responses, and secrets in logs."""
 
 import logging
 from dataclasses import replace
@@ -7,7 +7,7 @@ import pytest
 
 from durable_streams_cluster.common.limits import Limits
 from tests.cluster.http_server.harness import run, serving, until
-from tests.regression.asking import ask, data, get, head, offset, post, put, said, sse, target
+from tests.regression.http_helpers import ask, data, get, head, offset, post, put, said, sse, target
 from tests.support.virtual_time_node import settle, simulate, started
 
 
@@ -17,7 +17,7 @@ def framed(*chunks: bytes) -> bytes:
 
 @run
 async def test_the_chunks_of_a_body_are_its_content() -> None:
-    """A plugin took a PUT with a chunked body for an empty one, and answered 201."""
+    """A plugin treated a PUT with a chunked body as empty, and returned 201."""
     world = await started()
     async with serving(world.app, Limits()) as server:
         client = await server.connect()
@@ -30,7 +30,7 @@ async def test_the_chunks_of_a_body_are_its_content() -> None:
 
 @run
 async def test_a_body_that_ends_before_its_time_leaves_nothing() -> None:
-    """A plugin kept the bytes of a write that failed half-way: every later offset was wrong."""
+    """A plugin kept the bytes of a partial write, which shifted every later offset."""
     world = await started()
     tail = offset(await put(world, "s", "one"))
     async with serving(world.app, Limits()) as server:
@@ -54,7 +54,7 @@ async def test_a_body_that_ends_before_its_time_leaves_nothing() -> None:
 
 @pytest.mark.parametrize("body", ['[1,2,{"a":}]', "[1,2", '{"a":1}{"b":2}', "[1,2]x", '["\\ud83d"'])
 def test_a_batch_with_a_bad_message_leaves_none_of_it(body: str) -> None:
-    """A plugin stored the messages before the one that it refused."""
+    """A plugin stored the messages that preceded the invalid one."""
 
     async def main() -> None:
         world = await started()
@@ -67,34 +67,34 @@ def test_a_batch_with_a_bad_message_leaves_none_of_it(body: str) -> None:
     simulate(main)
 
 
-# ---------------------------------------------------------------------------------------------------------- line ends
+# --- Line endings
 
 LINES = ["a\r\nb", "a\rb", "a\n\rb\r\n", "\r\n\r\n", "\r\r\n\n", " \r\n a\r\n", "\n\n", "a\r\n"]
 
 
 def shown(text: str) -> str:
-    """What a reader of server-sent events gets of ``text``: every line end is a line feed (WHATWG HTML 9.2.5)."""
+    """Return ``text`` as an SSE client receives it, with every line ending converted to LF (WHATWG HTML 9.2.5)."""
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-@pytest.mark.parametrize("page", [1, 1000], ids=["a page an append", "one page"])
-@pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.parametrize("page_bytes", [1, 1000], ids=["one page per append", "one page"])
+@pytest.mark.parametrize("write_time", ["before read", "during read"])
 @pytest.mark.parametrize("text", LINES, ids=repr)
-def test_a_line_end_split_over_two_appends_is_one_line_end(text: str, when: str, page: int) -> None:
-    """A server with a sharded log encoded each chunk alone: CR in one and LF in the next became an empty line."""
+def test_a_line_end_split_over_two_appends_is_one_line_end(text: str, write_time: str, page_bytes: int) -> None:
+    """A server with a sharded log encoded each chunk separately, so a split CRLF produced an empty line."""
 
     async def main() -> None:
-        world = await started(limits=replace(Limits(), max_read_bytes=page))
+        world = await started(limits=replace(Limits(), max_read_bytes=page_bytes))
         offsets = [offset(await put(world, "s", ""))]
-        streams = [await sse(world, "s")] if when == "after" else []
+        streams = [await sse(world, "s")] if write_time == "during read" else []
         for character in text:
             answer = await ask(world, f"POST {target('s')}\ncontent-type: text/plain\n\n{escaped(character)}")
             offsets.append(offset(answer))
             await settle()
-        if when == "before":
+        if write_time == "before read":
             streams = [await sse(world, "s", at) for at in offsets]
         for number, stream in enumerate(streams):
-            assert data(stream) == shown(text)[len(shown(text[:number])) :], f"from {number} on"
+            assert data(stream) == shown(text)[len(shown(text[:number])) :], f"reading from position {number}"
             stream.leave()
             await stream.finish()
 
@@ -102,7 +102,7 @@ def test_a_line_end_split_over_two_appends_is_one_line_end(text: str, when: str,
 
 
 def test_a_line_end_at_a_fork_point_is_one_line_end() -> None:
-    """The same where the two halves are of two streams, and where the first was cut out of an append."""
+    """The CR is inherited from the middle of an append to the source, and the LF is appended to the fork."""
 
     async def main() -> None:
         world = await started(limits=replace(Limits(), max_read_bytes=1))
@@ -123,11 +123,11 @@ def escaped(text: str) -> str:
     return text.replace("\r", "\\r").replace("\n", "\\n")
 
 
-# ------------------------------------------------------------------------------------------------- large, and private
+# --- Response size, logs and routing
 
 
 def test_a_response_is_bounded_whatever_is_stored() -> None:
-    """A server with a sharded log sent all that was left in one response: four readers took 3 GiB of memory."""
+    """A server with a sharded log sent all remaining data in one response, so four readers used 3 GiB of memory."""
 
     async def main() -> None:
         limits = Limits()
@@ -147,11 +147,11 @@ def test_a_response_is_bounded_whatever_is_stored() -> None:
 
 
 def test_what_a_query_holds_is_in_no_log(caplog: pytest.LogCaptureFixture) -> None:
-    """A server with telemetry recorded whole query strings: whatever token a client puts there was in the logs."""
+    """Another server's telemetry recorded full query strings, including any tokens in them."""
     caplog.set_level(logging.DEBUG)
 
     async def broken(scope: object, receive: object, send: object) -> None:
-        raise RuntimeError("no luck")
+        raise RuntimeError("injected failure")
 
     @run
     async def main() -> None:
@@ -171,7 +171,7 @@ def test_what_a_query_holds_is_in_no_log(caplog: pytest.LogCaptureFixture) -> No
 @pytest.mark.parametrize("path", ["/v1/streams/s", "/stream/s", "/v1/streamx", "/s", "/_test/inject", "/v1/proxy"])
 @pytest.mark.parametrize("method", ["GET", "PUT", "POST", "DELETE", "HEAD"])
 def test_a_path_that_is_nobodys_is_not_found(method: str, path: str) -> None:
-    """Behind a plugin, a route that did not match was 200 and empty; a reference server served a test-only path."""
+    """With a plugin, unmatched routes returned an empty 200. A reference server exposed a test-only path."""
 
     async def main() -> None:
         world = await started()

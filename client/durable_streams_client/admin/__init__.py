@@ -3,7 +3,7 @@
 - ``client``: ``Admin``, for status, membership changes and checkpoints.
 - ``backup``: backups to a directory or an S3 bucket.
 
-Depends on ``transport`` and the packages below it.
+Depends on ``transport`` and lower layers.
 """
 
 from durable_streams_client.admin.client import Admin

@@ -4,5 +4,5 @@
 - ``producer``: ``Producer``, for batched, idempotent appends.
 - ``consumer``: ``Consumer``, a tailing reader that resumes after failures, and its offset stores.
 
-Depends on ``transport`` and the packages below it.
+Depends on ``transport`` and lower layers.
 """

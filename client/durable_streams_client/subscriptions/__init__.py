@@ -5,5 +5,5 @@
 - ``worker``: ``Worker``, which claims work, sends heartbeats and acknowledges progress.
 - ``webhooks``: verifies webhook requests. It needs the ``[webhooks]`` extra.
 
-Depends on ``streams`` and the packages below it.
+Depends on ``streams`` and lower layers.
 """

@@ -7,5 +7,5 @@ Modules:
     restore: Builds a data directory from a backup.
     offline: Inspects and recovers the data directories of stopped nodes.
 
-May depend on ``service``, ``membership`` and the packages below them, but not on the HTTP or gRPC layers.
+May depend on ``service``, ``membership`` and lower layers, but not on the HTTP or gRPC layers.
 """

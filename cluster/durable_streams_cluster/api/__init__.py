@@ -9,5 +9,5 @@ Modules:
     watch: Waiting for a stream to change.
     backpressure: Read backpressure, through a memory budget for unsent responses.
 
-May depend on ``streams`` and the packages below it.
+May depend on ``streams`` and lower layers.
 """

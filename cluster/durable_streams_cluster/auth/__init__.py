@@ -8,5 +8,5 @@ Modules:
     jwt_verifier, jwks: JWT verification, and the cache of issuers' public keys.
     rate_limit: Request, byte and live-read limits per principal.
 
-May depend on ``api`` and the packages below it.
+May depend on ``api`` and lower layers.
 """

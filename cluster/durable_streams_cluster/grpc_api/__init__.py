@@ -13,5 +13,5 @@ Modules:
     health: The standard health service.
     codec, errors: Conversion between protobuf and commands, outcomes and errors.
 
-May depend on ``admin`` and the packages below it, but not on ``gateway``, ``features`` or ``server``.
+May depend on ``admin`` and lower layers, but not on ``gateway``, ``features`` or ``server``.
 """

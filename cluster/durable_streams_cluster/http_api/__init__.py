@@ -11,5 +11,5 @@ Modules:
     mount: The application that a host program mounts for an embedded node.
     tracing: A wrapper that records a span per request.
 
-May depend on ``auth``, ``api`` and the packages below them. It must not import the HTTP server or any feature.
+May depend on ``auth``, ``api`` and lower layers. It must not import the HTTP server or any feature.
 """

@@ -6,5 +6,5 @@ Modules:
     request_head: Validation of the request target and ``Host``; the ASGI scope.
     cycle: One request and its response; write coalescing ("corking") of small responses.
 
-May depend on ``http_api``, ``net`` and the packages below them. No other package imports uvicorn or httptools.
+May depend on ``http_api``, ``net`` and lower layers. No other package imports uvicorn or httptools.
 """

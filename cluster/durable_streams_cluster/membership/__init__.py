@@ -7,5 +7,5 @@ Modules:
     discovery: Finds members whose addresses changed, through seed addresses.
     topology: Publishes the nodes and the leader to clients.
 
-May depend on ``driver`` and the packages below it.
+May depend on ``driver`` and lower layers.
 """

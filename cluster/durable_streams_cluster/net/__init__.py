@@ -5,5 +5,5 @@ Modules:
     tls: TLS contexts from PEM files, reloaded when the files change.
     pki: A private certificate authority for clusters that have none.
 
-May depend on ``config`` and the packages below it.
+May depend on ``config`` and lower layers.
 """

@@ -10,6 +10,6 @@
 - ``scan``: incremental scans over many streams, or over one large stream.
 - ``background``: the runner of periodic and long-running tasks.
 
-This package may import ``driver`` and the packages below it. It reaches Raft only through ``GroupHandle``. It knows
+This package may import ``driver`` and lower layers. It reaches Raft only through ``GroupHandle``. It knows
 neither HTTP nor gRPC, and features extend it only through injected append validators and tasks.
 """

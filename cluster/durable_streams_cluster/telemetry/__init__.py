@@ -10,5 +10,5 @@ Modules:
     tracing: The entry point for optional tracing.
     otel, otlp_exporter: Span creation and export. They need the ``otel`` extra.
 
-May depend on ``config`` and the packages below it.
+May depend on ``config`` and lower layers.
 """

@@ -11,5 +11,5 @@ Modules:
     rpc_client, rpc_codec: One-shot RPCs for bootstrap, membership changes and status.
     broadcast: Best-effort messages that bypass the Raft log.
 
-May depend on ``replica`` and the packages below it, but not on ``driver``.
+May depend on ``replica`` and lower layers, but not on ``driver``.
 """

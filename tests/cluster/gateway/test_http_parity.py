@@ -10,7 +10,7 @@ import pytest
 from durable_streams_cluster.common.limits import Limits
 from tests.cluster.gateway.fake_channel import Gateway
 from tests.cluster.http_api import test_protocol_scripts
-from tests.regression.asking import ask
+from tests.regression.http_helpers import ask
 from tests.support import asgi
 from tests.support.datadriven import run_script, scripts
 from tests.support.virtual_time_node import JumpingLoop, World, simulate, started

@@ -7,7 +7,7 @@ from random import Random
 from durable_streams_cluster.common.limits import Limits
 from tests.cluster.gateway.fake_channel import Gateway
 from tests.cluster.gateway.test_races import RACES, Race
-from tests.regression.asking import control, events, offset
+from tests.regression.http_helpers import control, events, offset
 from tests.support import asgi
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import simulate, started

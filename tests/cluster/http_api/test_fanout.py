@@ -10,8 +10,8 @@ from durable_streams_cluster.api.interface import From
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api import fanout, sse
 from durable_streams_cluster.streams.offsets import Offset
-from tests.regression.asking import begin, control, data, delete, post, put, target
-from tests.regression.asking import sse as open_sse
+from tests.regression.http_helpers import begin, control, data, delete, post, put, target
+from tests.regression.http_helpers import sse as open_sse
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import World, settle, simulate, started
 

@@ -7,7 +7,7 @@ from durable_streams_cluster.api.interface import From
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.handle import CUT_OFF_TICKS
 from durable_streams_cluster.streams.offsets import Offset
-from tests.regression.asking import close, control, data, long_poll, post, put, said, sse
+from tests.regression.http_helpers import close, control, data, long_poll, post, put, said, sse
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import World, background_tasks, settle, simulate, started
 

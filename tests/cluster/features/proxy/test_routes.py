@@ -9,7 +9,7 @@ import pytest
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.egress.client import UpstreamError, UpstreamTimeout
 from tests.cluster.features.proxy.servers import ASK, SECRET, Process, Said, signed, where
-from tests.regression.asking import events
+from tests.regression.http_helpers import events
 from tests.support import asgi
 from tests.support.virtual_time_node import WALL_START_MS, create, settle, simulate, started
 

@@ -1,4 +1,4 @@
-"""One target under atheris: ``python -m tests.fuzz.guided TARGET [libFuzzer's flags and folders]``; never returns."""
+"""Run one target under atheris: ``python -m tests.fuzz.atheris_runner TARGET [LIBFUZZER_ARGUMENT ...]``."""
 
 import sys
 

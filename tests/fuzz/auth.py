@@ -1,4 +1,4 @@
-"""Who is believed and what they may do: what comes is refused in words, and nobody can make more of what they have."""
+"""Fuzz targets for authentication and authorization: invalid input is rejected, and scopes cannot be escalated."""
 
 import base64
 import hashlib
@@ -10,7 +10,7 @@ from durable_streams_cluster.api.validation import BadRequest, stream_path
 from durable_streams_cluster.auth.jwt_verifier import Rejected, issuer_of, verify
 from durable_streams_cluster.auth.policy import OWN_ISSUER, Policy, parse
 from durable_streams_cluster.auth.scopes import ADMIN, PROXY, Grants
-from tests.fuzz.refusals import told
+from tests.fuzz.assertions import told
 
 NOW_S = 1_750_000_000
 KEY = "the key that signs our own tokens, which is long"
@@ -32,7 +32,7 @@ TOKEN = signed(GOOD)
 
 
 def check_token(data: bytes) -> None:
-    """A token that was changed in any way is worth nothing, or says what it said."""
+    """Check that a mutated token is either rejected or has its original scopes."""
     token = data.decode("latin-1")
     try:
         believed = verify(token, ISSUER, (), 1000 * NOW_S) if issuer_of(token) == OWN_ISSUER else None
@@ -43,7 +43,10 @@ def check_token(data: bytes) -> None:
 
 
 def check_claims(data: bytes) -> None:
-    """A header and claims, divided by a line feed, that are signed as they are: believed for as long as they say."""
+    """Check that a correctly signed token is accepted only as far as its claims allow.
+
+    The input is the JWT header, a line feed, and the claims.
+    """
     header, _, claims = data.partition(b"\n")
     token = signed(claims, header)
     try:
@@ -65,7 +68,7 @@ def _words(scope: object) -> list[str]:
 
 
 def check_grants(data: bytes) -> None:
-    """A grant and a path, divided by a line feed: what is allowed is what the text says."""
+    """Check that a scope allows exactly what it states. The input is the scope, a line feed, and a stream path."""
     text, _, path = data.decode("utf-8", "replace").partition("\n")
     try:
         grants = Grants([text])
@@ -86,7 +89,7 @@ def check_grants(data: bytes) -> None:
 
 
 def check_policy(data: bytes) -> None:
-    """Any file: refused in words that hold no secret, or a policy."""
+    """Check that an auth file yields either a valid policy or an error that leaks no secret."""
     text = data.decode("utf-8", "replace")
     try:
         policy = parse(text)
@@ -96,7 +99,7 @@ def check_policy(data: bytes) -> None:
     assert isinstance(policy, Policy)
     for issuer in policy.issuers.values():
         assert issuer.secrets or issuer.jwks
-        assert (issuer.algorithms == ("HS256",)) is bool(issuer.secrets), "a public key must not pass for a secret"
+        assert (issuer.algorithms == ("HS256",)) is bool(issuer.secrets), "HS256 must never use a public key"
         assert all(len(each) >= 32 for each in issuer.secrets)
 
 

@@ -1,4 +1,4 @@
-"""What the tests of this folder share: requests as text against a node in memory, and what came back as values."""
+"""Helpers that send HTTP requests to an in-process node and inspect the responses."""
 
 import json
 import re
@@ -17,7 +17,7 @@ def target(path: str) -> str:
 
 
 async def begin(world: World, request: str) -> Exchange:
-    """Send a request; everything happens that needs no time to pass."""
+    """Start a request, and run all tasks until they block without advancing virtual time."""
     exchange = asgi.parse(request)
     exchange.begin(world.app)
     await settle()
@@ -25,7 +25,7 @@ async def begin(world: World, request: str) -> Exchange:
 
 
 async def ask(world: World, request: str) -> Exchange:
-    """Send a request and wait for its whole answer."""
+    """Send a request and wait for the complete response."""
     exchange = asgi.parse(request)
     exchange.begin(world.app)
     await exchange.finish()
@@ -33,12 +33,12 @@ async def ask(world: World, request: str) -> Exchange:
 
 
 async def put(world: World, path: str, body: str = "", *headers: str) -> Exchange:
-    """Create a stream of text; headers as lines."""
+    """Create a text stream. Each header is a ``name: value`` line."""
     return await ask(world, "\n".join([f"PUT {target(path)}", TEXT, *headers, "", body]))
 
 
 async def post(world: World, path: str, body: str, *headers: str) -> Exchange:
-    """Append text."""
+    """Append to a text stream."""
     return await ask(world, "\n".join([f"POST {target(path)}", TEXT, *headers, "", body]))
 
 
@@ -59,35 +59,35 @@ async def head(world: World, path: str) -> Exchange:
 
 
 async def long_poll(world: World, path: str, offset: str = "now") -> Exchange:
-    """A long-poll that waits."""
+    """Start a long-poll and assert that it is waiting."""
     exchange = await begin(world, f"GET {target(path)}?offset={offset}&live=long-poll")
-    assert not exchange.done, "it waits"
+    assert not exchange.done, "the long-poll returned immediately"
     return exchange
 
 
 async def sse(world: World, path: str, offset: str = "-1") -> Exchange:
-    """An SSE read that is open."""
+    """Start an SSE read and assert that it stays open."""
     exchange = await begin(world, f"GET {target(path)}?offset={offset}&live=sse")
     assert (exchange.status, exchange.done) == (200, False)
     return exchange
 
 
 def offset(exchange: Exchange) -> str:
-    """Its Stream-Next-Offset."""
+    """Return the response's ``Stream-Next-Offset``."""
     value = exchange.header(b"stream-next-offset")
     assert value is not None
     return value.decode()
 
 
 def said(exchange: Exchange) -> tuple[int | None, bytes, bool]:
-    """Status, body, and whether it says that the stream is closed."""
+    """Return the status, the body, and whether the response reports the stream as closed."""
     return exchange.status, exchange.body, exchange.header(b"stream-closed") == b"true"
 
 
 def events(exchange: Exchange) -> list[tuple[str, Any]]:
-    """The events of an SSE answer: ``("data", text)`` and ``("control", fields)``, nothing left over."""
+    """Parse an SSE response into ``("data", text)`` and ``("control", fields)`` events."""
     body = exchange.body.replace(b": keep-alive\n\n", b"")
-    assert EVENT.sub(b"", body) == b"", "nothing but whole events"
+    assert EVENT.sub(b"", body) == b"", "the body contains a malformed or incomplete event"
     found: list[tuple[str, Any]] = []
     for kind, lines in EVENT.findall(body):
         text = "\n".join(re.sub("^ ", "", line[5:]) for line in lines.decode().splitlines())
@@ -96,15 +96,15 @@ def events(exchange: Exchange) -> list[tuple[str, Any]]:
 
 
 def data(exchange: Exchange) -> str:
-    """All the text of an SSE answer; each data event has its control event behind it."""
+    """Return the concatenated data of an SSE response, and assert that a control event follows each data event."""
     found = events(exchange)
     for number, (kind, _) in enumerate(found):
         following = found[number + 1][0] if number + 1 < len(found) else None
-        assert kind == "control" or following == "control", "data without the offset behind it"
+        assert kind == "control" or following == "control", "a data event has no control event after it"
     return "".join(text for kind, text in found if kind == "data")
 
 
 def control(exchange: Exchange) -> dict[str, Any]:
-    """The last control event."""
+    """Return the last control event of an SSE response."""
     fields: dict[str, Any] = [fields for kind, fields in events(exchange) if kind == "control"][-1]
     return fields

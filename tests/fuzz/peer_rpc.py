@@ -1,4 +1,4 @@
-"""What comes in at a peer listener beside the streams: read as what it says, or refused."""
+"""Fuzz target for the bootstrap and membership messages that a node receives on its peer port."""
 
 from google.protobuf.message import DecodeError
 
@@ -15,18 +15,18 @@ from durable_streams_cluster.transport.rpc_codec import (
     wish_to_wire,
 )
 from durable_streams_proto.v1 import peer_pb2 as pb
-from tests.fuzz.refusals import told
+from tests.fuzz.assertions import told
 
 
 def check_introductions(data: bytes) -> None:
-    """Any message: nothing but ``ValueError`` may be raised; what is read is lawful, and arrives as it is."""
+    """Check that a message either raises ``ValueError`` or decodes to a valid value that round-trips."""
     try:
         if data[:1] == b"\1":
             _check_wish(pb.MemberChangeRequest.FromString(data[1:]))
         else:
             _check_said(pb.BootstrapStatus.FromString(data[1:]))
     except DecodeError:
-        return  # gRPC hands nothing on that is no message.
+        return  # gRPC rejects undecodable messages before the handler runs.
     except ValueError as error:
         told(error)
 
@@ -68,4 +68,4 @@ def _check_place(node: str, address: str) -> None:
     try:
         parse_address(address)
     except ValueError as error:
-        raise AssertionError(f"{address!r} is taken for an address") from error
+        raise AssertionError(f"accepted invalid address {address!r}") from error

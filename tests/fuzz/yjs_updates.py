@@ -1,4 +1,4 @@
-"""Updates of Yjs, as anybody may send them."""
+"""Fuzz target for Yjs updates from untrusted clients."""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -10,7 +10,7 @@ Places = dict[tuple[int, bool], list[tuple[int, int]]]
 
 
 def places(updates: Iterable[bytes]) -> Places:
-    """How much there is of what each client wrote, and of what was deleted."""
+    """Return the clock ranges that the updates cover, per client, with insertions and deletions kept separate."""
     found: defaultdict[tuple[int, bool], list[tuple[int, int]]] = defaultdict(list)
     for update in updates:
         for each in read(update):
@@ -19,7 +19,7 @@ def places(updates: Iterable[bytes]) -> Places:
 
 
 def check_updates(data: bytes) -> None:
-    """What is let in can be merged, whole or in parts: nothing is missing, and all of it can be let in again."""
+    """Check that merging a valid update loses nothing and yields valid updates, whatever the size limit."""
     try:
         check(data)
     except ValueError:

@@ -1,4 +1,4 @@
-"""From the many inputs of a campaign the few small ones that reach every step reached."""
+"""Corpus minimization: reduce the inputs of a campaign to a few small ones that preserve its coverage."""
 
 import sys
 from pathlib import Path
@@ -10,15 +10,15 @@ from tests.fuzz.engine import CORPUS, Target, escaped
 
 PACKAGE = str(Path(durable_streams_cluster.__file__).parent)
 MOST = 80
-"""Inputs kept of one target."""
+"""The maximum number of inputs saved per target."""
 MOST_BYTES = 300
-"""Of one input: the corpus is read by people."""
+"""The maximum size of a saved input, so that the corpus stays readable."""
 
 Step = tuple[str, int, int]
 
 
 def steps(target: Target, data: bytes) -> set[Step]:
-    """The steps from line to line that the package takes; none of an input that fails."""
+    """Return the line-to-line transitions that an input executes in the server package, or an empty set if it fails."""
     taken: set[Step] = set()
     last: dict[FrameType, int] = {}
 
@@ -37,7 +37,7 @@ def steps(target: Target, data: bytes) -> set[Step]:
     sys.settrace(trace)
     try:
         target.check(data)
-    except Exception:  # a finding is told elsewhere
+    except Exception:  # The campaign reports failures.
         return set()
     finally:
         sys.settrace(kept)
@@ -45,8 +45,8 @@ def steps(target: Target, data: bytes) -> set[Step]:
 
 
 def keep(target: Target, found: Path) -> int:
-    """Write the target's corpus anew out of the inputs in ``found``; returns how many it has beside the seeds."""
-    target.check(b"")  # what is made once is made before anything is counted
+    """Rewrite the target's corpus file from the inputs in ``found``, and return their number, excluding the seeds."""
+    target.check(b"")  # Run one-time initialization before measuring coverage.
     reached: set[Step] = set()
     for seed in target.seeds:
         reached |= steps(target, seed)

@@ -1,4 +1,4 @@
-"""Streams of many gigabytes: positions are 64 bits wide everywhere. The gigabytes are a hole planted in the store."""
+"""Positions are 64 bits wide everywhere. The tests simulate large streams by inserting a gap into the store."""
 
 import asyncio
 from pathlib import Path
@@ -12,8 +12,8 @@ from durable_streams_cluster.storage.kv import Family, Kv, WriteBatch
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.view import Record
 from tests.cluster.storage.crashes import reopen
-from tests.regression.asking import control, data, delete, get, head, long_poll, offset, post, put, said, sse
 from tests.regression.disk_node import serving_from
+from tests.regression.http_helpers import control, data, delete, get, head, long_poll, offset, post, put, said, sse
 from tests.regression.test_forks import fork_of, kinds
 from tests.support.virtual_time_node import settle, simulate, started
 
@@ -22,7 +22,7 @@ PRODUCER = ("producer-id: p", "producer-epoch: 0")
 
 
 def plant(kv: Kv, path: str, tail: int) -> None:
-    """Let the stream, as a node left it, end at ``tail`` (bytes) with the record "end"."""
+    """Modify a stopped node's store so that the stream ends at byte ``tail`` with the record "end"."""
     view = StreamReader(kv)
     ref = view.find(path)
     meta = view.meta(ref) if ref is not None else None
@@ -41,7 +41,7 @@ def at(position: int) -> str:
 
 
 async def use(node: Any, tail: int) -> None:
-    """Append, read, wait, fork: everything behind the hole."""
+    """Append, read, wait and fork at positions after the gap."""
     assert offset(await head(node, "s")) == at(tail)
     assert said(await get(node, "s", f"offset={at(tail)}")) == (200, b"", False)
     poll, stream = await long_poll(node, "s", at(tail)), await sse(node, "s", at(tail))
@@ -61,7 +61,7 @@ async def use(node: Any, tail: int) -> None:
 
 
 async def check(node: Any, tail: int) -> None:
-    """What ``use`` left, also after a restart."""
+    """Check the state that ``use`` left. The check must also pass after a restart."""
     assert offset(await head(node, "s")) == at(tail + 3)
     assert (await get(node, "s")).body == b"oneendtwo"
     assert (await get(node, "s", f"offset={at(3)}")).body == b"endtwo"
@@ -75,7 +75,7 @@ async def check(node: Any, tail: int) -> None:
 
 @pytest.mark.parametrize("tail", TAILS)
 def test_a_stream_goes_on_beyond_two_gibibytes(tail: int) -> None:
-    """A server with one file per stream had positions of 31 bits: at a restart the tail was 0, and reads were empty."""
+    """The reference server used 31-bit positions, so a restart reset the tail to 0 and reads returned nothing."""
 
     async def main() -> None:
         world = await started()
@@ -94,7 +94,7 @@ def test_a_stream_goes_on_beyond_two_gibibytes(tail: int) -> None:
 
 
 def test_a_stream_goes_on_beyond_two_gibibytes_on_disk(tmp_path: Path) -> None:
-    """The same on RocksDB, whose keys carry the position."""
+    """RocksDB keys contain the position, so repeat the test on disk."""
     tail = 2**53 + 1
 
     async def main() -> None:
@@ -112,7 +112,7 @@ def test_a_stream_goes_on_beyond_two_gibibytes_on_disk(tmp_path: Path) -> None:
 
 
 def test_a_body_beyond_two_gibibytes_is_refused_by_its_length() -> None:
-    """Where a length wraps around, a large body is taken for a small one."""
+    """If the length overflows, a large body is mistaken for a small one."""
 
     async def main() -> None:
         world = await started()

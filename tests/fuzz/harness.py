@@ -1,4 +1,4 @@
-"""A socket, a clock and a node for ``wire``: nothing here asks the system for anything, and nothing waits."""
+"""A fake socket, an event loop and a node for the ``wire`` targets. They use virtual time and perform no real I/O."""
 
 import asyncio
 import atexit
@@ -34,7 +34,10 @@ LIMITS = replace(
 
 
 class Wire(asyncio.Transport):
-    """The server's side of a socket. What is written is kept; ``stalls`` makes a client that does not read at times."""
+    """The server's end of a fake socket, which records all writes.
+
+    With ``stalls``, each write applies backpressure until the client reads.
+    """
 
     def __init__(self, protocol: Connection, stalls: bool) -> None:
         super().__init__({"peername": ("10.0.0.1", 1234), "sockname": ("10.0.0.2", 80)})
@@ -46,10 +49,10 @@ class Wire(asyncio.Transport):
         self.unsent = 0
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Stalls come when they come."""
+        """Ignore the limits: only ``stalls`` triggers backpressure."""
 
     def write(self, data: Any) -> None:
-        assert not self.ended, "a write after the end of what is sent raises in production"
+        assert not self.ended, "write() after write_eof() raises on a real transport"
         if self.closing:
             return
         self.sent += data
@@ -58,7 +61,7 @@ class Wire(asyncio.Transport):
             self.protocol.pause_writing()
 
     def take(self) -> None:
-        """The client reads."""
+        """Simulate a read by the client, which empties the write buffer."""
         if self.unsent and not self.lost:
             self.unsent = 0
             self.protocol.resume_writing()
@@ -82,7 +85,7 @@ class Wire(asyncio.Transport):
         self.paused = False
 
     def close(self) -> None:
-        # Like a real one: what is not sent yet is waited for, and only an abort drops it.
+        # Like a real transport, report the lost connection on a later iteration of the event loop.
         if not self.closing:
             self.closing = True
             asyncio.get_running_loop().call_soon(self.lose, None)
@@ -98,7 +101,7 @@ class Wire(asyncio.Transport):
 
 
 class Errors(logging.Handler):
-    """What the server logs as an error is a finding."""
+    """A log handler that collects errors. Any error that the server logs fails the input."""
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
@@ -109,16 +112,16 @@ class Errors(logging.Handler):
 
 
 class _NoSelector(_Jumping):
-    """Asks the system for nothing: a simulated client has no descriptor."""
+    """A selector that only advances virtual time, because the fake socket has no file descriptor."""
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        assert timeout is not None, "everything waits and no timer runs: a deadlock"
+        assert timeout is not None, "deadlock: all tasks are blocked and no timer is pending"
         self.now_s += max(0.0, timeout)
         return []
 
 
 class Loop(JumpingLoop):
-    """An event loop with simulated time that makes no system call."""
+    """A virtual-time event loop that makes no system calls."""
 
     def __init__(self) -> None:
         self.jumping = _NoSelector()
@@ -126,12 +129,12 @@ class Loop(JumpingLoop):
 
 
 async def settle() -> None:
-    """Let everything happen that needs no time to pass: time moves when nothing else does."""
+    """Run all tasks until they block. Virtual time advances only when no task is ready."""
     await asyncio.sleep(1e-6)
 
 
 class Server:
-    """What lasts from input to input: an event loop, uvicorn's configuration, the log; and a store to copy."""
+    """The state that all inputs share: the event loop, uvicorn's configuration, the error log and a template store."""
 
     def __init__(self) -> None:
         self.loop = Loop()
@@ -148,21 +151,24 @@ class Server:
         await self.app(scope, receive, send)
 
     def run(self, main: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-        """Run from time 0 on, and see that nothing is left to run."""
+        """Run ``main`` from virtual time 0, and assert that it leaks no task or timer and logs no error."""
         self.loop.jumping.now_s = 0.0
         self.errors.found.clear()
         asyncio.set_event_loop(self.loop)
         result = self.loop.run_until_complete(main())
         left = asyncio.all_tasks(self.loop)
-        assert not left, f"tasks are left: {left}"
+        assert not left, f"leaked tasks: {left}"
         timers = [timer for timer in self.loop._scheduled if not timer.cancelled()]  # type: ignore[attr-defined]
-        assert not timers, f"timers are left: {timers}"
+        assert not timers, f"leaked timers: {timers}"
         assert not self.errors.found, self.errors.found[0]
         return result
 
 
 async def prepared() -> StallingKv:
-    """A store with a stream of each kind: /t text, /j JSON, /b bytes, /c closed, /f a fork, /e empty with a TTL."""
+    """Return a store with one stream of each kind.
+
+    ``t`` is text, ``j`` is JSON, ``b`` is binary, ``c`` is closed, ``f`` is a fork, and ``e`` is empty and has a TTL.
+    """
     world = await started(limits=LIMITS)
     kinds = {"t": "text/plain", "j": "application/json", "b": "application/octet-stream", "c": "text/plain"}
     for path, kind in kinds.items():
@@ -175,7 +181,7 @@ async def prepared() -> StallingKv:
 
 
 def copied(kv: StallingKv) -> StallingKv:
-    """The same store again. Blocks are replaced, not changed, once a scan may have seen them."""
+    """Return a copy-on-write clone of the store. Incrementing a table's age makes its existing blocks immutable."""
     copy = StallingKv()
     for table, mine in zip(kv._tables, copy._tables, strict=True):
         table.age += 1
@@ -190,7 +196,7 @@ def server() -> Server:
 
 
 class Asked:
-    """An application that notes the requests it is given, in front of another one."""
+    """ASGI middleware that records each request as [method, path, query, body, whether the body is complete]."""
 
     def __init__(self, app: Any) -> None:
         self.app = app

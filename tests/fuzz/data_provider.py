@@ -1,4 +1,4 @@
-"""Values out of bytes: the same bytes draw the same values, and bytes that run out draw zeros and empty things."""
+"""Deterministic conversion of fuzzer input into structured values, like libFuzzer's ``FuzzedDataProvider``."""
 
 from collections.abc import Callable, Sequence
 from typing import TypeVar
@@ -9,7 +9,7 @@ _BOUNDARIES = (0, 1, 2, 2**7, 2**8 - 1, 2**16, 2**31, 2**32 - 1, 2**53 - 1, 2**6
 
 
 class Draw:
-    """Reads a fuzzed input from the front."""
+    """A sequential reader of fuzzer input. Once the input is exhausted, it returns zeros and empty values."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -26,7 +26,7 @@ class Draw:
         return options[self.byte() % len(options)]
 
     def integer(self, maximum: int = 2**64 - 1) -> int:
-        """From 0 to ``maximum``: near a boundary, small, or anything."""
+        """Return an integer from 0 to ``maximum``, biased toward boundary values and small values."""
         kind = self.byte()
         if kind < 64:
             number = _BOUNDARIES[kind % len(_BOUNDARIES)]
@@ -44,7 +44,7 @@ class Draw:
         return piece
 
     def chunk(self) -> bytes:
-        """At most 255 bytes."""
+        """Return a length-prefixed byte string of at most 255 bytes."""
         return self.take(self.byte())
 
     def text(self) -> str:

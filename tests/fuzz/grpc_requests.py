@@ -1,4 +1,4 @@
-"""Requests over gRPC, as messages: refused with ``BadRequest`` only, and what is taken keeps the rules of HTTP's."""
+"""Fuzz target for gRPC write requests: each raises ``BadRequest`` or satisfies the same rules as over HTTP."""
 
 from google.protobuf.message import DecodeError
 
@@ -11,11 +11,11 @@ from tests.fuzz.requests import LIMITS, stored
 
 
 def check_calls(data: bytes) -> None:
-    """Any batch of Write."""
+    """Check every request in a serialized ``WriteRequestBatch``."""
     try:
         batch = pb.WriteRequestBatch.FromString(data)
     except DecodeError:
-        return  # gRPC hands nothing on that is no message.
+        return  # gRPC rejects undecodable messages before the handler runs.
     for request in batch.requests:
         try:
             _check(request)

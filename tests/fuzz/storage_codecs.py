@@ -1,4 +1,4 @@
-"""Stored values and keys: they come back as they were, and bytes that are none are told as ``CorruptData``."""
+"""Fuzz targets for stored values and keys: valid ones round-trip, and invalid bytes raise ``CorruptData``."""
 
 import struct
 from collections.abc import Callable
@@ -18,8 +18,8 @@ from durable_streams_cluster.streams.metadata import Base, Closer, Draft, Era, P
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.view import GroupState
-from tests.fuzz.draw import Draw
-from tests.fuzz.refusals import told
+from tests.fuzz.assertions import told
+from tests.fuzz.data_provider import Draw
 
 T = TypeVar("T")
 Decode = Callable[[bytes], Any]
@@ -33,7 +33,7 @@ VALUES: tuple[tuple[Callable[[Any], bytes], Decode], ...] = (
 
 
 def value_or_corrupt(decode: Callable[[bytes], T], data: bytes) -> T | None:
-    """Nothing but ``CorruptData`` may be raised, and it says something."""
+    """Return the decoded value, or ``None`` if decoding raises ``CorruptData``. Any other exception is a failure."""
     try:
         return decode(data)
     except CorruptData as error:
@@ -42,7 +42,7 @@ def value_or_corrupt(decode: Callable[[bytes], T], data: bytes) -> T | None:
 
 
 def check_values(data: bytes) -> None:
-    """Any bytes: what a decoder takes is a value that is stored and read again as the same."""
+    """Check that any value that a decoder accepts round-trips."""
     encode, decode = VALUES[data[0] % len(VALUES)] if data else VALUES[0]
     for stored in (data[1:], bytes([codecs.FORMAT]) + data[1:]):
         value = value_or_corrupt(decode, stored)
@@ -54,7 +54,7 @@ def check_values(data: bytes) -> None:
 
 
 def check_damage(data: bytes) -> None:
-    """A lawful value, then damaged: cut, longer, or with a bit turned it is refused or read as some value."""
+    """Check that a truncated or extended value is rejected, and that a bit flip raises at most ``CorruptData``."""
     draw = Draw(data)
     which = draw.byte() % len(VALUES)
     encode, decode = VALUES[which]
@@ -62,9 +62,9 @@ def check_damage(data: bytes) -> None:
     stored = encode(value)
     assert decode(stored) == value
     end, bit = draw.integer(len(stored) - 1), draw.integer(len(stored) * 8 - 1)
-    assert value_or_corrupt(decode, stored[:end]) is None, "the value is cut short"
+    assert value_or_corrupt(decode, stored[:end]) is None, "accepted a truncated value"
     value_or_corrupt(decode, turned(stored, bit))
-    assert value_or_corrupt(decode, stored + b"\0" + draw.rest()) is None, "bytes follow the value"
+    assert value_or_corrupt(decode, stored + b"\0" + draw.rest()) is None, "accepted trailing bytes"
 
 
 def turned(stored: bytes, bit: int) -> bytes:
@@ -74,7 +74,7 @@ def turned(stored: bytes, bit: int) -> bytes:
 
 
 def check_sealed(data: bytes) -> None:
-    """Entries and hard states: whatever their bytes, one that is read is one whose checksum was made for it."""
+    """Check that log entries and hard states decode only if their checksum matches."""
     draw = Draw(data)
     index = draw.integer()
     check_entry(draw, index)
@@ -116,7 +116,7 @@ def check_hard_state(draw: Draw) -> None:
 
 
 def check_keys(data: bytes) -> None:
-    """Numbers come back out of keys; keys sort as what they are made of; other bytes are refused."""
+    """Check that keys round-trip and sort like their components, and that invalid keys raise only ``CorruptData``."""
     draw = Draw(data)
     for parse in (
         keys.entry_index,
@@ -159,7 +159,7 @@ def check_keys(data: bytes) -> None:
 
 
 def drawn_place(draw: Draw) -> tuple[int, int, int, int]:
-    """Slot, install epoch, stream and position."""
+    """Return a slot, an install epoch, a stream ID and a position."""
     return draw.integer(keys.SLOTS - 1), draw.integer(2**32 - 1), 1 + draw.integer(2**64 - 3), draw.integer()
 
 

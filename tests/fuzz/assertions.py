@@ -1,8 +1,8 @@
-"""What every refusal must be."""
+"""Assertions that the fuzz targets share."""
 
 
 def told(error: Exception, *needed: str, most: int = 100_000) -> None:
-    """The message says what is ``needed`` to act on it, and does not repeat all of a long input."""
+    """Assert that the error message is not empty, contains each of ``needed``, and does not echo a long input."""
     message = str(error)
     assert message
     assert len(message) <= most
