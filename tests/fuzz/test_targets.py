@@ -103,7 +103,7 @@ PLANTED: list[tuple[str, object, str, object]] = [
     ("config", node, "parse_url", lambda text: text or None),
     ("settings", prefix_policies, "_unmatchable_reason", lambda prefix: None),
     ("wire", connection, "MAX_PIPELINED", 1_000),
-    ("wire", Connection, "check", lambda self, now_ms: None),
+    ("wire", Connection, "check_timeouts", lambda self, now_ms: None),
     (
         "wire",
         Connection,

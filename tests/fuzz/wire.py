@@ -139,7 +139,7 @@ class Play:
         state.now_ms = state.clock.steady_ms()
         state.date_line = b"date: Sun, 15 Jun 2025 15:06:40 GMT\r\n"
         for connection in [*state.connections, *state.lingering]:
-            connection.check(state.now_ms)  # type: ignore[union-attr]
+            connection.check_timeouts(state.now_ms)  # type: ignore[union-attr]
 
     def answers(self) -> list[Response]:
         """Return the responses, after checking that each is well-formed and has an allowed status."""
